@@ -6,21 +6,22 @@ import argparse
 import functools
 import hashlib
 import json
-from collections.abc import Callable, Collection, Iterable
-from typing import cast
+from collections.abc import Callable, Collection, Iterable, Mapping
+from typing import Any
 
 from teleport_bench.analysis.outdated import note_changed_data, outdated_runs
 from teleport_bench.analysis.tune import choose, step_sizes, tuning_runs
 from teleport_bench.cli import OK, run_command, warn
 from teleport_bench.cli.execute import checked_setup, execute_suite, run, setup_of, stoppable
-from teleport_bench.cli.parser import Default, suites_of
+from teleport_bench.cli.parser import suites_of
 from teleport_bench.cli.real_times import RealTime, format_times
 from teleport_bench.conditions.network import Network, is_in_seconds
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.distributed.executor import NodesExecutor
+from teleport_bench.distributed.forms import form_of
 from teleport_bench.distributed.job import serve
-from teleport_bench.distributed.plan import Form
-from teleport_bench.distributed.refusals import check_in_advance, check_synchronous
+from teleport_bench.distributed.plan import Form, Moves
+from teleport_bench.distributed.refusals import check_moves, check_synchronous
 from teleport_bench.distributed.rendezvous import Rendezvous, Terms
 from teleport_bench.execution.progress import Meter
 from teleport_bench.execution.work_units import Setup
@@ -69,11 +70,8 @@ def launch(options: argparse.Namespace) -> int:
             f"each needs one: use 1 to {min_nodes} processes"
         )
     networks = [{**suite.spec.network, **each.network} for each in runs]
-    forms = {network.get("form") for network in networks}
-    would_be_fused = forms == {"fused"} and isinstance(options.form, Default)
-    # A whole suite keeps the simple form, in which earlier releases have saved its checkpoints.
-    form = cast(Form, "fused" if would_be_fused and labels else str(options.form))
-    settings = terms_of(suite, f"launch --form {form}")
+    form = requested_form(options.form, networks)
+    settings = terms_of(suite, f"launch --form {form}" if form else "launch")
     limits = options.patience, options.silence
     if world.rank:
         with stoppable():
@@ -82,8 +80,6 @@ def launch(options: argparse.Namespace) -> int:
 
     if any(network.get("links") for network in networks):
         warn(STRAIGHT)
-    if would_be_fused and not labels:
-        warn("the suite's network has the one-hop teleport: add --form fused to send as it does")
 
     def build_for(runs: Iterable[PlannedRun], meter: Meter, setup: Setup) -> NodesExecutor:
         # It connects first, since the check may read data for longer than the others would wait.
@@ -100,14 +96,19 @@ def launch(options: argparse.Namespace) -> int:
     return run(options, functools.partial(build_for, runs))
 
 
-def _check_methods(runs: Iterable[PlannedRun], form: Form) -> None:
+def requested_form(flag: Form | None, networks: Iterable[Mapping[str, Any]]) -> Form | None:
+    """Return the form that `--form` or a suite insists on; None leaves it to each run."""
+    return flag or ("simple" if {each.get("form") for each in networks} == {"simple"} else None)
+
+
+def _check_methods(runs: Iterable[PlannedRun], form: Form | None) -> None:
     """Raise UserError if real nodes cannot execute one of these runs."""
     distinct = {each.spec.varied(lr=1.0, seed=0).id: each for each in runs}
     for each in distinct.values():
         resolved = each.spec.resolve()
         _ = resolved.step_facts  # a mistake in its data or model is no reason to leave it out
         try:
-            check_in_advance(resolved, form)
+            check_moves(Moves(resolved, resolved.step_facts, form_of(resolved, form)))
         except UserError as error:
             raise UserError(
                 f"{each.label} cannot be launched: {error}. To leave it out, choose the others "

@@ -17,7 +17,6 @@ from torch import Tensor, nn
 from teleport_bench.algorithms import State
 from teleport_bench.core.errors import (
     TeleportRuntimeWarning,
-    TeleportUserWarning,
     UserError,
     counted,
 )
@@ -41,12 +40,13 @@ from teleport_bench.distributed.rendezvous import PATIENCE, connect_node
 from teleport_bench.distributed.replica import (
     Layout,
     Replica,
+    average_buffers,
     copy_from_first,
     warn_if_buffers_differ,
 )
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.problems.base import FleetProblem
-from teleport_bench.spec.run import Run, RunSpec, id_of
+from teleport_bench.spec.run import Run, RunSpec
 
 ENDLESS = 2**30
 """The number of rounds that is assumed if the user does not say how long the training lasts."""
@@ -72,8 +72,8 @@ class Node:
 
     Every process of `torchrun` runs the same script on its own data. All start from the parameters
     of process 0, frozen ones included. Trainable parameters are averaged with the neighbours', on
-    the CPU, in float32 or, for a module of float64, in that type. Buffers, such as those of batch
-    normalisation, are never exchanged.
+    the CPU, in float32 or, for a module of float64, in that type. Buffers, such as the statistics
+    of batch normalisation, are only exchanged for the mean model: by `average` and an `ending`.
 
     Each round starts from the module as it is then. Between rounds you may load weights, freeze or
     unfreeze parameters, or change the optimiser; do so in all processes after the same round.
@@ -90,7 +90,8 @@ class Node:
             calls their `step`, after `node.step`. With `checkpoints`, it must be passed.
         form: How models move, if they do. With "fused", the next active nodes make a round's
             gossip, which saves a latency. Between rounds a module then has its parameters before
-            that gossip, except after the last of `rounds`.
+            that gossip, except after the last of `rounds`. With "simple", it has those after it.
+            By default it is the form of the checkpoints, or else "fused" if the run supports that.
         checkpoints: A folder in which each process saves its state. A restarted script resumes
             from the last round that all have saved (`torchrun --max-restarts`). That also restores
             the global random generators of torch, NumPy and Python.
@@ -134,7 +135,7 @@ class Node:
         optimizer: torch.optim.Optimizer | str | dict[str, Any] | None = None,
         *,
         scheduler: Stateful | Sequence[Stateful] = (),
-        form: Form = "simple",
+        form: Form | None = None,
         checkpoints: str | Path | None = None,
         every: int = 100,
         accept_outdated: bool = False,
@@ -145,12 +146,12 @@ class Node:
     ) -> None:
         if not isinstance(every, int) or every < 1:
             raise UserError(f"every must be a positive number of rounds, got {every!r}")
-        if form not in get_args(Form):
+        if form not in (None, *get_args(Form)):
             raise UserError(f'form must be "simple" or "fused", got {form!r}')
-        # processes and checkpoints must agree in it, and earlier checkpoints have no form
-        of_form = {} if form == "simple" else {"form": form}
         self._form = form
         self._averaged_after: int | None = None
+        self._has_trained = False
+        """Whether the module has computed a gradient, and so has updated its buffers."""
         if isinstance(optimizer, str | dict):
             settings["optimizer"] = optimizer
             optimizer = None
@@ -159,7 +160,7 @@ class Node:
         self._replica = Replica(module, optimizer)
         self._schedulers = _as_list(scheduler)
         self._has_own_wire = wire is None
-        self.wire = wire or _join(settings | of_form, patience, silence)
+        self.wire = wire or _join(settings | {"form": form}, patience, silence)
         self.round = 0
         """Number of rounds made so far, including those before a restart."""
         self.loss: float | None = None
@@ -182,7 +183,7 @@ class Node:
         if checkpoints:
             self._training = Training(
                 self._run.spec,
-                id_of(dumped | of_form),
+                [form] if form else get_args(Form),
                 optimizer,
                 self._schedulers,
                 accept_outdated=accept_outdated,
@@ -192,6 +193,9 @@ class Node:
             # only a round that all processes save can be resumed
             self._every = math.lcm(*all_gather(self.wire, torch.tensor(every)).tolist())
         self._begin(self._restore())
+        self._form = self._form or ("fused" if self._nodes.fused else "simple")
+        if checkpoints:
+            self._training.use_form(self._form)
         if self._generators:
             restore_generators(self._generators)
 
@@ -266,7 +270,9 @@ class Node:
     def average(self) -> None:
         """Set the parameters of every node's module to the mean over the active nodes.
 
-        All processes must call it after the same round. Further rounds continue from the mean.
+        Buffers of floating point that differ, such as the statistics of batch normalisation, become
+        their mean over the nodes that have trained. All processes must call it after the same
+        round. Further rounds continue from the mean.
 
         Example:
             >>> from teleport_bench.distributed.threads import Mailboxes
@@ -296,6 +302,7 @@ class Node:
     def _take_mean(self, mean: Tensor) -> None:
         """Make the mean of all models, (parameters,), that of this node."""
         self._replica.load(mean)
+        average_buffers(self.module, self.wire, has_trained=self._has_trained)
         if len(self._tokens):
             # the neighbours' earlier messages are replaced by the mean, which all nodes know
             self._replace_parameters(mean[None], restart=self._run.algorithm.needs_static_graph)
@@ -351,6 +358,7 @@ class Node:
             >>> node.close()
         """
         self._replica.load(x[0])
+        self._has_trained = True
         self.loss = float(self._replica.backward(self._loss))
         return self._replica.gradient()[None]
 
@@ -362,6 +370,7 @@ class Node:
             return torch.stack(losses).mean(0)
 
     def _step_optimizer(self, x: Tensor, gradient: Tensor) -> Tensor:
+        self._has_trained = True
         return self._replica.step(x[0], gradient[0], self._loss)[None]
 
     def _begin(self, state: State | None) -> None:
@@ -461,6 +470,7 @@ class Node:
             "optimizer": with_python_numbers(self.optimizer and self.optimizer.state_dict()),
             "schedulers": with_python_numbers([each.state_dict() for each in self._schedulers]),
             "generators": self._generators,
+            "has_trained": self._has_trained,
         }
         self._checkpoints.save(self.round, content)
         if not is_last:  # the others may end without closing their nodes
@@ -472,6 +482,7 @@ class Node:
         if latest is None:
             return None
         self.round, checkpoint = latest
+        self._form = self._training.form_of(checkpoint)
         self.module.load_state_dict(checkpoint["module"])
         self._replica.layout = checkpoint.get("layout", self._replica.layout)
         if self.optimizer:
@@ -480,6 +491,7 @@ class Node:
         for scheduler, scheduler_state in zip(self._schedulers, saved, strict=False):
             scheduler.load_state_dict(scheduler_state)
         self._generators = checkpoint.get("generators")
+        self._has_trained = checkpoint.get("has_trained", True)
         state: State = checkpoint["state"]
         if "format" not in checkpoint:
             return upgrade_state(self._run.spec.algorithm["name"], state, self.wire)
@@ -569,11 +581,9 @@ def _resolve(size: int, replica: Replica, settings: dict[str, Any]) -> Run:
     if "rounds" not in settings and "schedule" in settings:
         shorter = RunSpec(**(defaults | settings | {"rounds": ENDLESS // 2})).resolve()
         if shorter.schedule(ENDLESS // 4) != run.schedule(ENDLESS // 4):
-            warnings.warn(
-                f"teleport_bench: the schedule '{run.spec.schedule['name']}' needs the length of "
-                "your loop, and stays constant without it. Pass it as tb.Node(.., rounds=1000).",
-                TeleportUserWarning,
-                stacklevel=3,
+            raise UserError(
+                f"the schedule '{run.spec.schedule['name']}' needs the length of your loop: pass "
+                "it, as in tb.Node(.., rounds=1000)"
             )
     return run
 

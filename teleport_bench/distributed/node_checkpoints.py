@@ -26,7 +26,8 @@ KEPT = 2
 
 FORMAT = 2
 """The version of the checkpoint format. Checkpoints of release 0.2 have no version. The keys
-"layout", "schedulers", "generators", "own", "making" and "hyperparameters" are optional.
+"layout", "schedulers", "generators", "own", "making", "hyperparameters" and "has_trained" are
+optional.
 """
 
 

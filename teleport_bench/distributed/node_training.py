@@ -11,11 +11,12 @@ import torch
 
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.distributed.node_code import node_modules
+from teleport_bench.distributed.plan import Form
 from teleport_bench.record.corrections import LATEST
 from teleport_bench.record.fingerprint import differences
 from teleport_bench.record.own_components import own_components
 from teleport_bench.record.validity import Question, reasons_against, unfinished_record
-from teleport_bench.spec.run import RunSpec
+from teleport_bench.spec.run import RunSpec, id_of
 
 OF_SPEED = ("foreach", "fused", "capturable", "differentiable", "verbose")
 """Options of torch's optimisers and schedulers that do not change what they compute."""
@@ -32,7 +33,7 @@ class Training:
 
     Args:
         spec: The settings of the node.
-        settings: Their digest.
+        forms: The forms in which its models may have moved.
         optimizer: The user's optimiser, if any.
         schedulers: The schedulers that checkpoints save.
         accept_outdated: Whether to resume although an edit or an upgrade affects a checkpoint.
@@ -44,7 +45,7 @@ class Training:
     def __init__(
         self,
         spec: RunSpec,
-        settings: str,
+        forms: Sequence[Form],
         optimizer: torch.optim.Optimizer | None,
         schedulers: Sequence[Any],
         *,
@@ -56,8 +57,11 @@ class Training:
         self._accept_outdated = accept_outdated
         dumped = spec.model_dump(mode="json")
         own = own_components(dumped)
+        # the digest of the simple form is that of the releases that had no other
+        self._digests = {
+            form: id_of(dumped | ({} if form == "simple" else {"form": form})) for form in forms
+        }
         self.header: dict[str, Any] = {
-            "settings": settings,
             "own": own,
             "making": {
                 "corrections": LATEST,
@@ -66,6 +70,16 @@ class Training:
             },
             "hyperparameters": _hyperparameters_of(optimizer, schedulers),
         }
+
+    def form_of(self, saved: Mapping[str, Any]) -> Form | None:
+        """Return the form of a checkpoint; None if it has other settings than this training."""
+        if "settings" not in saved:
+            return "simple"
+        return next((f for f, digest in self._digests.items() if digest == saved["settings"]), None)
+
+    def use_form(self, form: Form) -> None:
+        """Note the form in which the models move. This must precede the first checkpoint."""
+        self.header["settings"] = self._digests[form]
 
     def refuse_unsaved_scheduler(self) -> None:
         """Raise UserError if the optimiser has a scheduler that checkpoints would not save."""
@@ -79,7 +93,10 @@ class Training:
     def objection_to(self, saved: Mapping[str, Any]) -> str | None:
         """Say why the training cannot resume from a checkpoint, to follow the name of its file."""
         header = self.header
-        if any(saved.get(key, header[key]) != header[key] for key in ("settings", "own")):
+        if (
+            self.form_of(saved) not in self._digests
+            or saved.get("own", header["own"]) != header["own"]
+        ):
             other = "another algorithm, other settings or another number of nodes"
             return f"belongs to {other}: {NEW_START}"
         if objection := self._objection_to_schedulers(saved):

@@ -52,13 +52,6 @@ CHANNELS = ("exchange", "announced", "carried")
 """The kinds of messages: of an exchange, those that it announces, and of a tensor that moves."""
 
 
-def form_of(run: Run, form: Form) -> Form:
-    """Return the form in which `launch` executes a run, if it is asked for this one."""
-    # The server answers the next clients. A user's step may still need the answer itself.
-    has_server = run.algorithm.communication == "server"
-    return "fused" if has_server and is_built_in(run.algorithm) else form
-
-
 class Moves:
     """Whether and how the models of a run move between its nodes. It needs no data or process."""
 

@@ -10,7 +10,13 @@ import torch
 from torch import Tensor, nn
 
 from teleport_bench.core.errors import TeleportUserWarning, UserError
-from teleport_bench.distributed.collectives import broadcast, first_to_differ
+from teleport_bench.distributed.collectives import (
+    all_gather,
+    broadcast,
+    delivering,
+    first_to_differ,
+    mean_over,
+)
 from teleport_bench.distributed.connections import Wire
 
 Layout = dict[str, tuple[int, ...]]
@@ -205,8 +211,28 @@ def copy_from_first(module: nn.Module, wire: Wire, names: Iterable[str]) -> None
                 parameter.copy_(broadcast(wire, parameter.detach().cpu()))
 
 
+def average_buffers(module: nn.Module, wire: Wire, *, has_trained: bool) -> None:
+    """Replace the buffers of floating point in which the processes differ by their mean.
+
+    Args:
+        module: The module of this process. Only the buffers of its `state_dict` count.
+        wire: The connections of this process. All processes must call this function.
+        has_trained: Whether this process has updated its buffers. If any has, only those count.
+    """
+    saved = module.state_dict().keys()
+    buffers = [x for name, x in module.named_buffers() if name in saved and x.is_floating_point()]
+    if not buffers:
+        return
+    with delivering(wire), torch.no_grad():  # a script may exit right afterwards
+        trained = all_gather(wire, torch.tensor(has_trained)).nonzero().flatten().tolist()
+        for buffer in buffers:
+            if first_to_differ(wire, [_bytes_of(buffer)]):
+                own = buffer.to("cpu", torch.float64).reshape(-1)
+                buffer.copy_(mean_over(wire, own, trained or range(wire.size)).view_as(buffer))
+
+
 def warn_if_buffers_differ(module: nn.Module, wire: Wire) -> None:
-    """Warn if the buffers of the processes differ, since they are never exchanged.
+    """Warn if the buffers of the processes differ, since rounds do not exchange them.
 
     Args:
         module: The module of this process.
@@ -216,7 +242,7 @@ def warn_if_buffers_differ(module: nn.Module, wire: Wire) -> None:
     if other and wire.rank == 0:
         warnings.warn(
             f"teleport_bench: the buffers of the module differ between processes 0 and {other}, "
-            "and stay at their node. If they should be equal, build the module with the same "
+            "and stay so until `average`. If they should be equal, build the module with the same "
             "seed, or load the same state, in all processes.",
             TeleportUserWarning,
             stacklevel=3,

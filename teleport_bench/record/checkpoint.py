@@ -93,6 +93,10 @@ class Checkpoint:
         """Leave out the checkpoint that is due."""
         self._last = time.monotonic()
 
+    def can_resume(self) -> bool:
+        """Tell whether `load` would find a state."""
+        return any(self._obstacle(path) is None for path in self._folder.glob(f"{self._name}*.pt"))
+
     def load(self) -> dict[str, Any] | None:
         """Read the state that was saved last.
 

@@ -199,10 +199,24 @@ def test_launch_says_how_it_differs_from_the_suites_network(bench, write, tmp_pa
     network = '[network]\ncompute = 0.01\nlatency = 0.01\nlinks = "ring"\nform = "fused"\n'
     suite = write(SUITE + network + method("teleportation"))
     options = "launch", suite, "--processes", 1, "--out", tmp_path
-    whole = bench(*options).err
-    assert "real messages go straight to their receivers" in whole
-    assert "add --form fused" in whole
-    assert "add --form fused" not in bench(*options, "--form", "simple").err
+    assert "real messages go straight to their receivers" in bench(*options).err
+
+
+def test_each_run_is_fused_if_it_can_be_and_a_finished_one_keeps_its_form(bench, write, tmp_path):
+    noisy = method("teleportation") + 'noise = 0.1\nlabel = "noisy"\n'
+    text = SUITE + method("teleportation") + noisy
+
+    def launch(out, *options, network=""):
+        suite = write(text + network)
+        done = bench("launch", suite, "--processes", 1, "--out", tmp_path / out, *options)
+        assert done.code == 0, done.err
+        records = sorted(Store(tmp_path / out / "tiny").every(), key=lambda r: r.spec["noise"])
+        return [record.made.network.form for record in records], " 0 of them" not in done.err
+
+    assert launch("new") == (["fused", "simple"], True)
+    assert launch("new", network='[network]\nform = "simple"\n') == (["simple"] * 2, True)
+    assert launch("old", "--form", "simple") == (["simple"] * 2, True)
+    assert launch("old") == (["simple"] * 2, False)
 
 
 @pytest.mark.parametrize(

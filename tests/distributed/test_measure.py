@@ -154,7 +154,7 @@ def test_mistakes_are_refused_before_anything_starts(
 def test_the_copy_has_the_fused_form_if_all_methods_do(noise, form):
     source = {"title": "Forms", "method": [{"algorithm": "teleportation", "active": 2}]}
     source["run"] = {"nodes": 3, "rounds": 5, "lr": 0.1, "problem": "quadratic", "noise": noise}
-    assert measure._best_form(tb.Suite.from_source("forms", source)) == form
+    assert measure._common_form(tb.Suite.from_source("forms", source)) == form
 
 
 def test_chosen_runs_keep_their_ids(write):

@@ -268,7 +268,7 @@ def test_the_cosine_is_that_of_torch_if_the_rounds_are_known():
     torch.testing.assert_close(vector(other), vector(module))
     with pytest.raises(UserError, match="has made all of its 12 rounds"):
         node.step(lambda: loss_of(other, 0))
-    with pytest.warns(UserWarning, match="'cosine' needs the length of your loop"):
+    with pytest.raises(UserError, match="'cosine' needs the length of your loop"):
         tb.Node(Net(), lr=0.1, schedule="cosine", wire=Mailboxes(1).wire(0))
     tb.Node(Net(), lr=0.1, schedule={"name": "step", "milestones": [5]}, wire=Mailboxes(1).wire(0))
 
@@ -428,3 +428,25 @@ def test_real_processes_train_as_distributed_data_parallel():
 
 if __name__ == "__main__":
     compare_with_ddp()
+
+
+@pytest.mark.parametrize("settings", [{}, {"algorithm": "teleportation", "active": 2}])
+def test_the_mean_model_has_the_mean_statistics_of_batch_normalisation(settings):
+    modules = [nn.Sequential(nn.Linear(3, 2), nn.BatchNorm1d(2)) for _ in range(4)]
+
+    def train(wire):
+        module = modules[wire.rank]
+        x = wire.rank + torch.randn(8, 3, generator=torch.Generator().manual_seed(wire.rank))
+        node = tb.Node(module, lr=0.01, wire=wire, **settings)
+        for _ in range(ROUNDS):
+            node.step(lambda: module(x).sin().mean())
+        local = module[1].running_mean.clone(), module[1].running_var.clone()
+        node.average()
+        node.close()
+        return torch.stack(local)
+
+    local = torch.stack(Mailboxes(4).together(train))
+    assert not torch.allclose(local[0], local[3])
+    for module in modules:
+        statistics = torch.stack([module[1].running_mean, module[1].running_var])
+        torch.testing.assert_close(statistics, local.mean(0))

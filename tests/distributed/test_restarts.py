@@ -266,6 +266,45 @@ def test_a_launched_run_resumes_to_the_bit(launch, settings, form):
     assert launch(settings, form=form) == (64, whole)
 
 
+@pytest.mark.parametrize("form", ["simple", "fused"])
+def test_a_launch_without_a_form_resumes_in_that_of_its_checkpoint(launch, form):
+    _, whole = launch(TWO, checkpoints=None, form=form)
+    assert (whole == launch(TWO, checkpoints=None, form=None)[1]) == (form == "fused")
+    with pytest.raises(KilledError):
+        launch(TWO, 21, form=form)
+    assert launch(TWO, form=None) == (21, whole)
+
+
+@pytest.mark.parametrize("form", ["simple", "fused"])
+def test_a_node_without_a_form_resumes_in_that_of_its_checkpoint(train, form):
+    train(4, form=form, **TWO)
+    train(6, **TWO)
+    with pytest.raises(tb.UserError, match="other settings"):
+        train(9, form={"simple": "fused", "fused": "simple"}[form], **TWO)
+    assert train(9, form=form, **TWO)[0] == 6
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_fused"),
+    [
+        ({}, True),
+        ({"form": "simple"}, False),
+        ({"noise": 0.1}, False),
+        ({"byzantine": {"share": 0.3}}, False),
+        ({"mixing": "median"}, False),
+    ],
+)
+def test_a_node_is_fused_where_the_run_supports_it(settings, is_fused, together):
+    def one(wire):
+        module = torch.nn.Linear(1, 1)
+        node = tb.Node(module, lr=0.1, wire=wire, **TOKENS | {"active": 3}, **settings)
+        node.step(lambda: module.weight.sum())
+        node.close()
+        return node._nodes.fused
+
+    assert together(one, 4) == [is_fused] * 4
+
+
 @pytest.mark.parametrize(
     ("change", "named"),
     [
