@@ -113,7 +113,7 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
     units: list[Unit] = []
     repeats: list[float] = []
     for phase, runs in missing.items():
-        units += group_into_units(runs, setup, alone=suite.spec.alone)
+        units += group_into_units(runs, setup, alone=suite.run_alone(runs, phase))
         repeats += [growth if phase == "tuning" else 1.0] * (len(units) - len(repeats))
     on_cpu = [unit for unit in units if unit.setup.device != setup.device]
     device = torch.device("cpu" if len(on_cpu) == len(units) else setup.device)

@@ -149,8 +149,8 @@ def _candidates(
         for key, reasons in outdated_records(suite, records).items()
         if key in used or _method_of(records[key].spec) in searched
     }
-    if outdated:
-        for run_id in outdated.of_kind(Kind.EXECUTION):
+    if outdated:  # only the suite knows how its runs must be executed
+        for run_id in outdated.of_kind(Kind.EXECUTION, Kind.UPGRADE):
             candidates[records.stored_id(run_id) or run_id] = outdated.faults[run_id]
     return candidates
 

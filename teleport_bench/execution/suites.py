@@ -15,9 +15,7 @@ from teleport_bench.analysis.outdated import ExecutionOf, note_changed_data, out
 from teleport_bench.analysis.tune import remember_choices, tuned_runs, tuning_runs, tuning_stages
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.global_settings import default_settings
-from teleport_bench.core.metrics import MEASURED_TIME, ROUND_TIME
 from teleport_bench.core.registry import refresh_versions, replaced
-from teleport_bench.core.strict_model import walk_nested
 from teleport_bench.core.waiting import with_progress
 from teleport_bench.data.watched import forget_changed_data
 from teleport_bench.execution.device import pick_engine
@@ -41,7 +39,7 @@ from teleport_bench.record.schema import Status
 from teleport_bench.record.store import Store
 from teleport_bench.record.validity import SIMULATED
 from teleport_bench.spec.run import RunSpec, warn_of_users_code
-from teleport_bench.suite.keys import ITEMS
+from teleport_bench.suite.items import ClaimSpec, FigureSpec, Item, TableSpec
 from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.stored import to_json
 from teleport_bench.suite.suite import Suite
@@ -106,7 +104,7 @@ def run_suite(
     planned = [] if tuning_only else [run.spec for run in suite.planned()]
     for runs, n_later in sweep.stages(suite.exhaustive if exhaustive else None):
         trials += runs
-        tuning = sweep.pending_of(runs)
+        tuning = sweep.pending_of(runs, "tuning")
         # The bar counts placeholders for the runs that are not known yet: the reported ones, and
         # later stages of trials, which are about as long as this one. `extend` adds few runs.
         n_stages = 1 + n_later * has_long_stages
@@ -116,7 +114,7 @@ def run_suite(
     remember_choices(suite, sweep.records)
     store.keep(to_json(suite))  # with the choices, and the lengths of the runs that they added
     if not tuning_only:
-        sweep.run("reported", sweep.pending_of(reported))
+        sweep.run("reported", sweep.pending_of(reported, "reported"))
         if unused := store.clear_checkpoints():
             meter.note(
                 f"{store.checkpoints} keeps {counted(len(unused), 'checkpoint')} from which no "
@@ -176,7 +174,7 @@ def run_shard(
     sweep = _Sweep(suite, store, executor, meter, setup, records)
 
     for trials, n_later in sweep.stages():
-        tuning = group_into_units(trials, setup, alone=suite.spec.alone)
+        tuning = group_into_units(trials, setup, alone=suite.run_alone(trials, "tuning"))
         shard_of_unit = assign(tuning, shard.count)
         pending = sweep.pending([unit for unit in tuning if shard_of_unit[unit.id] == shard.index])
         sweep.run("tuning", [unit for unit in pending if tuning_only or sweep.lacks(unit)])
@@ -226,8 +224,7 @@ def _execution_of(suite: Suite, executor: Executor) -> ExecutionOf | None:
     if isinstance(executor, RealExecutor):
         return executor.execution_of
     # Real nodes compute what the simulator does, so only their measured times are of no use to it.
-    shown = walk_nested([suite.source.get(key) for key in ITEMS], numbers=False)
-    if any(isinstance(name, str) and name in (ROUND_TIME, MEASURED_TIME) for _, name in shown):
+    if any(item.is_timed for item in suite.spec.items):
         return lambda _: SIMULATED
     return None
 
@@ -275,6 +272,23 @@ def check_runs(suite: Suite) -> None:
             run.spec.check()
         except UserError as error:
             raise UserError(f"{suite.name}, {run.label}, nodes {run.spec.nodes}: {error}") from None
+    for item in suite.spec.items:
+        # A table or a figure shows such a cost as unknown.
+        if item.depends_on_messages and not isinstance(item, TableSpec | FigureSpec):
+            _check_messages(suite, item)
+
+
+def _check_messages(suite: Suite, item: Item) -> None:
+    """Raise UserError if a step communicates outside of `r` in a run that an item compares."""
+    runs = item.select(suite.planned())
+    if isinstance(item, ClaimSpec):
+        runs = [run for run in runs if any(item.sides_of(run.label))]
+    for planned in {run.cell: run for run in runs}.values():
+        run = planned.spec.resolve()
+        if run.has_users_code and (reason := run.users_code().uncounted_messages(run.spec.rounds)):
+            raise UserError(
+                f"{suite.name}, {planned.label}: '{item.name}' compares bytes or time, but {reason}"
+            )
 
 
 def _prepare_setup(suite: Suite, meter: Meter, setup: Setup, mode: str) -> Setup:
@@ -320,7 +334,7 @@ class _Sweep:
             known = (tuning_stages(suite, self.records)[stage : stage + 1] for suite in suites)
             yield [run for stages in known for runs in stages for run in runs], n_stages - 1 - stage
 
-    def pending_of(self, runs: Sequence[PlannedRun]) -> list[Unit]:
+    def pending_of(self, runs: Sequence[PlannedRun], phase: Phase) -> list[Unit]:
         """Group runs into fleets, and return the fleets that have unfinished runs.
 
         Finished runs are grouped too, so that every process forms the same fleets.
@@ -328,7 +342,8 @@ class _Sweep:
         if all(self.records.has_result(run.id) for run in runs):
             # skips forming the fleets, which takes as long as reading the records
             return self.pending([])
-        return self.pending(group_into_units(runs, self.setup, alone=self.suite.spec.alone))
+        alone = self.suite.run_alone(runs, phase)
+        return self.pending(group_into_units(runs, self.setup, alone=alone))
 
     def pending(self, units: Sequence[Unit]) -> list[Unit]:
         """Mark the finished runs in each fleet, and return the fleets with unfinished ones."""

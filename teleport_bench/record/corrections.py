@@ -25,7 +25,7 @@ from teleport_bench.conditions.recovery import can_recover
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import ALGORITHMS, component_cache, used_versions
 from teleport_bench.core.seeds import BLOCK
-from teleport_bench.record import network_faults
+from teleport_bench.record import network_faults, partition_faults
 from teleport_bench.record.checkpoint import EVERY
 from teleport_bench.record.records import has_one_scale
 from teleport_bench.record.schema import Record
@@ -363,6 +363,8 @@ class _Flaws(NamedTuple):
     """Whether the state of a model that moves is not always that of round 2 without `nesterov`."""
     may_hide_late_errors: bool = False
     """Whether it may catch an error in a round that is not rehearsed."""
+    couples_rows: bool = False
+    """Whether it communicates outside of `r`."""
 
 
 def _flaws_of(record: Record) -> _Flaws:
@@ -391,7 +393,9 @@ def _rehearse_flaws(settings: str, n_params: int, _versions: str) -> _Flaws:
     flaws = _Flaws(
         code.mixes_up_runs, code.draws, bool(code.changed_variable), code.shares_variable
     )
-    flaws = flaws._replace(may_hide_late_errors=facts.may_hide_late_errors)
+    flaws = flaws._replace(
+        may_hide_late_errors=facts.may_hide_late_errors, couples_rows=code.couples_rows
+    )
     is_random = run.algorithm.compressor is not None and run.algorithm.compressor.random
     gossips = (gossip for calls in facts.calls.kinds for gossip in calls.gossips)
     flaws = flaws._replace(repeats_choices=is_random and any(g.compression > 0 for g in gossips))
@@ -658,6 +662,19 @@ CORRECTIONS = (
     Correction(6, "the losses of a quadratic revealed its drawn optimum", _saw_revealing_losses),
     Correction(
         6, "a step that catches errors could lose its option in a sweep", _may_have_hidden_an_error
+    ),
+    Correction(
+        7,
+        "by_class chose classes by their rank, not their label",
+        partition_faults.lists_other_labels,
+    ),
+    Correction(
+        7, "by_column shuffled a column of node numbers", partition_faults.shuffles_node_numbers
+    ),
+    Correction(
+        7,
+        "communication outside of r counted as 0 bytes",
+        lambda record: _flaws_of(record).couples_rows,
     ),
 )
 

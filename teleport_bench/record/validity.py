@@ -22,6 +22,9 @@ from teleport_bench.spec.run import RunSpec
 CHECKSUMS = ("sha256", "clients_sha256")
 """The keys in a record's description of its data that depend on their content."""
 
+TIMED_ALONE_SINCE = 7
+"""The number of corrections since which an item with measured times makes its runs go alone."""
+
 NO_WEIGHTS = "none"  # the version of the weights of a model that is known to load none
 HASH = re.compile("[0-9a-f]{64}")  # the version of a file; an installed package has a number
 
@@ -83,14 +86,18 @@ class Execution(NamedTuple):
 
     processes: int = 0
     """The number of real processes; 0 in the simulator."""
-    form: str = "simple"
-    """How models move between real nodes."""
+    form: str | None = "simple"
+    """How models move between real nodes; None if either form will do."""
 
     @classmethod
     def of(cls, record: Record) -> Execution:
         """Return how a run was executed."""
         network = record.made.network
         return cls(network.processes, network.form) if network else cls()
+
+    def admits(self, made: Execution) -> bool:
+        """Tell whether a run that was made so is what this asks for."""
+        return made.processes == self.processes and self.form in (None, made.form)
 
     def __str__(self) -> str:
         form = " with --form fused" if self.form == "fused" else ""
@@ -119,6 +126,8 @@ class Question(NamedTuple):
     """The `Reason.change`s of which the user has said that they do not matter."""
     modules: Mapping[str, str] | None = None
     """The versions of its code, if they are found otherwise than by `own_modules`."""
+    is_timed: bool = False
+    """Whether its measured time is asked for."""
 
 
 def reasons_against(record: Record, question: Question) -> list[Reason]:
@@ -143,10 +152,16 @@ def reasons_against(record: Record, question: Question) -> list[Reason]:
     else:
         reasons += _changes_of_code(record, question.modules)
     reasons += changes_of_inputs(Inputs.of(record), question.inputs).values()
-    if question.execution not in (None, then := Execution.of(record)):
+    if question.execution and not question.execution.admits(then := Execution.of(record)):
         how_made = f"{then}, not {question.execution}"
         texts = f"it was made {how_made}", "another way of execution", how_made
         reasons.append(Reason(Kind.EXECUTION, *texts))
+    if question.is_timed and record.made.fleet["runs"] > 1:
+        # An earlier release showed a share of the fleet's time, so the suite may be unchanged.
+        is_earlier = record.made.code.get("corrections", 0) < TIMED_ALONE_SINCE
+        how_made = "together with others, so that there is no measured time"
+        texts = f"it was made {how_made}", "a table or figure of measured times", how_made
+        reasons.append(Reason(Kind.UPGRADE if is_earlier else Kind.EXECUTION, *texts))
     return [reason for reason in dict.fromkeys(reasons) if reason.change not in question.accepted]
 
 

@@ -12,7 +12,12 @@ from teleport_bench.core.errors import counted
 from teleport_bench.core.metrics import METRICS, PRICES
 from teleport_bench.report.ranks import is_ahead
 from teleport_bench.report.results import grouped
-from teleport_bench.report.statistics import NO_STEP_SIZE, Comparison, compare_on_common_seeds
+from teleport_bench.report.statistics import (
+    NO_STEP_SIZE,
+    UNKNOWN,
+    Comparison,
+    compare_on_common_seeds,
+)
 from teleport_bench.report.table import Stat, in_prose, listed
 from teleport_bench.suite.roles import GRAPH
 
@@ -115,7 +120,7 @@ class Match:
         for state, verb in FAILURES.items():
             if who := self._who(state in own, state in other):
                 return f"{who} {verb}"
-        return "runs are missing"
+        return "runs are missing" if "missing" in own | other else "a value is unknown"
 
     def _who(self, is_method: bool, is_baseline: bool) -> str:
         if is_method and is_baseline:
@@ -137,6 +142,8 @@ class Match:
     @property
     def score(self) -> int:
         """1 if the method is ahead or only the baseline has no result; -1 for the opposite."""
+        if UNKNOWN in dict(self.own.summary.states + self.other.summary.states):
+            return 0
         if not self.is_outdated and (self.own.summary.states or self.other.summary.states):
             return bool(self.other.summary.states) - bool(self.own.summary.states)
         return (self.outcome == AHEAD) - (self.outcome == BEHIND)

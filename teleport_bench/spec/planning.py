@@ -246,10 +246,15 @@ class Planner:
 
         if run.has_users_code:  # which says more than the error of the rehearsal
             check_signatures(run.spec)
+        is_checked = has_sizes and run.has_users_code
+        if is_checked:  # first, since a run that sends nothing else would never end
+            run.users_code(facts).check_messages(PROBED_ROUNDS)
         rounds, is_certain = _rounds_for(facts, unit, rounds_of, horizon)
         if rounds == horizon > MAX_COUNT:  # never reached, and too many rounds to rehearse
             return [rounds, amount, is_certain]
         total = min(max(int(rounds), 1), MAX_COUNT)
+        if is_checked and is_certain:
+            run.users_code(facts).check_messages(total)
         if "n_rounds" in (facts.calls.seen(total) if is_certain else facts.first).used:
             planned = spec.varied(rounds=total).resolve().examine(n_params)
             spent = (spending(each.calls).after(total) for each in (facts, planned))

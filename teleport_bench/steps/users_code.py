@@ -21,7 +21,7 @@ from teleport_bench.mixing import MixingRule
 from teleport_bench.native.step_variables import StepVariables
 from teleport_bench.optimizers import Optimizer
 from teleport_bench.steps.dry_run import StandIn
-from teleport_bench.steps.facts import StepFacts
+from teleport_bench.steps.facts import StepFacts, UnknownCostError
 from teleport_bench.steps.rehearsal import PROBED_ROUNDS, Doubt, Rehearsal
 from teleport_bench.steps.row_probe import RowFinding, remembers_values
 
@@ -101,6 +101,20 @@ class UsersCode:
         Real nodes cannot do that, and its messages are not counted.
         """
         return RowFinding.COUPLES in self.row_findings
+
+    def uncounted_messages(self, rounds: int) -> str | None:
+        """Say why the bytes and the time of so many rounds are unknown; None if they are known."""
+        for name, facts in self._facts.items():
+            if facts.row_finding(rounds) is RowFinding.COUPLES:
+                return f"{name} {RowFinding.COUPLES.value}"
+        return None
+
+    def check_messages(self, rounds: int) -> None:
+        """Raise UnknownCostError unless all messages of so many rounds are counted."""
+        if reason := self.uncounted_messages(rounds):
+            raise UnknownCostError(
+                f"the bytes and the time of this run are unknown, since {reason}"
+            )
 
     @property
     def draws(self) -> bool:

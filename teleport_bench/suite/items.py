@@ -25,10 +25,13 @@ from teleport_bench.core.field_types import MetricName, distinct
 from teleport_bench.core.metrics import (
     AXES,
     AXIS_LABELS,
+    BYTES,
     COST_AXES,
     COSTS,
+    MEASURED_TIME,
     METRICS,
     NOT_EVALUATED,
+    ROUND_TIME,
     SPENT,
     TO_TARGET,
     Metric,
@@ -58,9 +61,6 @@ STAND_IN_METRIC = "consensus"  # every run has it
 
 MIN_SEEDS = 5
 """The default minimum number of seeds for testing a claim, and for tuning its methods."""
-
-BYTES = ("bytes_total", "bytes_per_node")
-"""The recorded costs that a network changes if it has `links`."""
 
 
 def _check_scalars(value: Any) -> Any:
@@ -202,6 +202,16 @@ class Item(StrictModel):
     def simulated(self) -> bool:
         """Whether the item shows a cost that depends on the simulated network."""
         return self.needs_network(self.costs)
+
+    @property
+    def is_timed(self) -> bool:
+        """Whether the item shows a time that is measured."""
+        return not {ROUND_TIME, MEASURED_TIME}.isdisjoint(self.costs)
+
+    @property
+    def depends_on_messages(self) -> bool:
+        """Whether the item shows bytes or a simulated cost."""
+        return self.simulated or any(TO_TARGET.get(name, name) in BYTES for name in self.costs)
 
     def needs_network(self, names: Iterable[str]) -> bool:
         """Whether some of these metrics and axes are computed on the item's own networks."""

@@ -309,19 +309,21 @@ def test_the_error_of_a_step_is_printed(capsys: pytest.CaptureFixture[str]) -> N
 
 
 @pytest.mark.parametrize(
-    ("change", "runs", "fault"),
+    ("change", "runs", "faults"),
     [
-        (COUPLING["mean"], 2, "influence each other"),
-        (COUPLING["mean"], 1, None),
-        (lambda g, _: g + torch.randn_like(g), 1, "not seeded"),
-        (lambda g, _: g.sign(), 2, None),
+        (COUPLING["mean"], 2, ["influence each other", "0 bytes"]),
+        (COUPLING["mean"], 1, ["0 bytes"]),
+        (lambda g, _: g + torch.randn_like(g), 1, ["not seeded"]),
+        (lambda g, _: g.sign(), 2, []),
     ],
 )
-def test_affected_records_are_marked(change: Change, runs: int, fault: str | None) -> None:
+def test_affected_records_are_marked(change: Change, runs: int, faults: list[str]) -> None:
     register_changing_gradients(change)
     record = tb.run(spec())
     assert faults_of(record, record.id) == []
     earlier = {"code": record.made.code | {"corrections": 2}, "fleet": {"runs": runs, "rows": 8}}
-    record = record.model_copy(update={"made": record.made.model_copy(update=earlier)})
-    assert [fault in each for each in faults_of(record, record.id) if fault] == [True] * bool(fault)
-    assert fault or not faults_of(record, record.id)
+    counted = {"bytes_total": tb.run(spec(algorithm="dsgd")).curves["bytes_total"]}
+    made = record.made.model_copy(update=earlier)
+    record = record.model_copy(update={"made": made, "curves": record.curves | counted})
+    found = faults_of(record, record.id)
+    assert all(fault in text for fault, text in zip(faults, found, strict=True))

@@ -332,7 +332,7 @@ NAN = float("nan")
             "diverged (1 of 4), failed (1 of 4), missing (1 of 4)",
         ),
         ([], [], "missing"),
-        ([0.5, NAN], ["finished", "finished"], "missing (1 of 2)"),  # a record may lack a metric
+        ([0.5, NAN], ["finished", "finished"], "unknown (1 of 2)"),  # a record may lack a metric
     ],
 )
 def test_a_cell_only_has_a_number_if_every_run_finished(values, states, text):

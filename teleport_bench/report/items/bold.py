@@ -73,7 +73,7 @@ def _strongest(group: Sequence[Place], stats: Mapping[Place, Stat]) -> Collectio
     summaries = {place: stats[place].summary for place in group}
     means = {at: sign * s.mean for at, s in summaries.items() if s.mean is not None}
     bounds = {at: sign * s.bound for at, s in summaries.items() if s.bound is not None}
-    missing = [at for at, s in summaries.items() if {*dict(s.states)} == {"missing"}]
+    missing = [at for at, s in summaries.items() if s.is_open]
     by_value = [at for of in (means, bounds) for at in sorted(of, key=of.__getitem__)[-2:]]
     outdated = [place for place in group if stats[place].is_outdated]
     return [*by_value, *missing[:1], *outdated[:1]]
@@ -88,5 +88,5 @@ def _is_no_worse(a: Stat, b: Stat) -> bool:
     if b.summary.bound is not None:
         return sign * (mean - b.summary.bound) >= 0
     if other is None:  # a run that has diverged loses, but one that is yet to be made may win
-        return any(state != "missing" for state, _ in b.summary.states)
+        return not b.summary.is_open
     return sign * (mean - other) >= 0 or a.format(mean) == b.format(other)

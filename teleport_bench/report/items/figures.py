@@ -189,7 +189,7 @@ def points(runs: Sequence[ReportedRun], spec: FigureSpec, spread: str = "range")
     samples: dict[tuple[str, Any], tuple[dict[str, Any], list[Result]]] = {}
     if spec.curve:
         for cell in _finished_cells(runs):
-            if any(_lacks(run, spec.y) for run in cell):
+            if any(_lacks(run, spec.y) or not _has_axis(run, spec.x) for run in cell):
                 continue
             for at, values in _evaluations(cell, spec.y, hold=spec.ended == "hold"):
                 _, results = samples.setdefault((cell[0].label, at[spec.x]), (at, []))
@@ -225,6 +225,11 @@ def _lacks(run: ReportedRun, metric: str) -> bool:
     return run.status == "finished" and metric not in run.final
 
 
+def _has_axis(run: ReportedRun, name: str) -> bool:
+    """Whether a run's position on an axis is known."""
+    return name in run.curves and not math.isnan(run.curves[name][-1])
+
+
 def _evaluations(
     cell: Sequence[ReportedRun], metric: str, *, hold: bool
 ) -> Iterator[tuple[dict[str, float], list[float]]]:
@@ -234,7 +239,7 @@ def _evaluations(
     when the first seed reaches its target. With `hold` it goes on: that seed keeps its last value,
     and no longer counts for the position.
     """
-    axes = [name for name in AXIS_LABELS if name in cell[0].curves]
+    axes = [name for name in AXIS_LABELS if all(_has_axis(run, name) for run in cell)]
     # For each seed, the position in its curves of each round at which it was evaluated.
     index = [{t: i for i, t in enumerate(run.curves["rounds"])} for run in cell]
     if len({run.spec.rounds for run in cell}) > 1 or cell[0].spec.budget:
@@ -471,6 +476,9 @@ def explain_gaps(runs: Sequence[ReportedRun], spec: FigureSpec) -> list[str]:
         where = f"{cell[0].label}, {equation(key, cell[0].value(key))}"
         counts = Counter(run.status for run in cell if run.status != "finished")
         counts.update("stored without this metric" for run in cell if _lacks(run, spec.y))
+        if spec.curve:
+            finished = (run for run in cell if run.status == "finished")
+            counts.update("unknown on this axis" for run in finished if not _has_axis(run, spec.x))
         lines += [f"{where}: {c} of {len(cell)} {s}" for s, c in counts.items()]
     more = len(lines) - MAX_NOTES
     return [*lines[:MAX_NOTES], f"and {more} more"] if more > 1 else lines

@@ -37,7 +37,7 @@ from teleport_bench.report.results import (
     name_limits,
     other_tuned_keys,
 )
-from teleport_bench.report.statistics import Result, compare, summarise
+from teleport_bench.report.statistics import UNKNOWN, Result, compare, summarise
 from teleport_bench.report.table import Cell, Table, Titled, equation, label_of, percent
 from teleport_bench.search.choice import Tuned
 from teleport_bench.search.keys import Tune
@@ -247,7 +247,9 @@ def _build_details(results: Results, spec: TableSpec, compared: TableComparisons
                 row["gradients"] = round(np.mean([final["gradients"] for final in finals]))
             megabytes = np.mean([final["bytes_per_node"] for final in finals]) / 1e6
             row["megabytes_per_node"] = round(megabytes, 2)  # numpy rounds 0.735 up
-            if megabytes and not row["megabytes_per_node"]:
+            if np.isnan(megabytes):
+                row["megabytes_per_node"] = Titled("", UNKNOWN)
+            elif megabytes and not row["megabytes_per_node"]:
                 row["megabytes_per_node"] = Titled("0.0", f"{megabytes:.2g}")
         if has_limits:
             row["limit"] = name_limits(runs)
@@ -579,8 +581,8 @@ def comparison(first: Results, second: Results) -> list[Table]:
     heads = ["of", "values equal", "changed", "only in first", "only in second"]
     notes = [
         "Changes are means over common seeds: second - first, or × for second / first, with the "
-        "95 % interval by Student's t. open: the interval includes no change. Runs that are "
-        "batched together have one time, which has no interval."
+        "95 % interval by Student's t. open: the interval includes no change. Measured "
+        "times have no interval."
     ]
     return [*tables, Table("comparison", "What changed", heads, heads, [summary], notes)]
 
@@ -621,7 +623,7 @@ def _format_change(before: list[Result], after: list[Result], metric: str) -> tu
     if change.effect is None or change.low is None or change.high is None:
         return "", "open"
     text = ("×{:.3g}" if change.ratio else "{:+.2g}").format(change.effect)
-    if metric == ROUND_TIME:  # runs of a fleet share its time, so they are no independent samples
+    if metric == ROUND_TIME:  # the load of a machine affects all runs alike
         return text, ""
 
     has_increased = change.exceeds()
