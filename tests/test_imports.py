@@ -114,7 +114,7 @@ def test_only_their_rooms_ask_for_the_strategy_or_the_age_of_a_suite() -> None:
     }
     for room, pattern in words.items():
         asking = {room_of(name) for name in FILES if re.search(pattern, FILES[name].read_text())}
-        assert asking == {room}
+        assert asking | {"legacy"} == {room, "legacy"}  # which migrates stored searches too
 
 
 def test_few_modules_are_outside_of_the_folders() -> None:

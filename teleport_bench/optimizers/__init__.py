@@ -74,7 +74,7 @@ class Optimizer(ABC):
             rate.
 
         Example:
-            >>> muon = tb.OPTIMIZERS["muon"].component(adamw_factor=0.5)
+            >>> muon = tb.OPTIMIZERS["muon"].component(adamw_factor=0.5, hidden_only=False)
             >>> muon.layers = tb.Layers.of({"weight": (1, 2), "bias": (1,)})
             >>> muon.tb_decayed(torch.ones(1, 3)).tolist()
             [[1.0, 1.0, 0.5]]
