@@ -26,6 +26,7 @@ from teleport_bench.report.drawing import PLAIN
 from teleport_bench.report.ownership import refuse_foreign
 from teleport_bench.report.results import Results, grouped
 from teleport_bench.spec.run import canonical
+from teleport_bench.suite.defaults import as_then
 from teleport_bench.suite.styles import StyleSpec
 from teleport_bench.suite.suite import Suite
 
@@ -62,7 +63,8 @@ class Contest:
         if not (folder / SUITE_FILE).is_file():
             return None
         stored, records = folders.open_report(folder, self.suite)
-        if canonical(stored.source) != canonical(self.suite.source):
+        source = as_then(self.suite.source, stored.source, stored.plan.rules.defaults)
+        if canonical(stored.source) != canonical(source):
             return None
         note_changed_data(self.suite, records)
         entries = entries_of(self.task, Results.of(stored, records))
