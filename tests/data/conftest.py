@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -77,7 +78,8 @@ def decodes(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
 
 
 @pytest.fixture
-def nothing_is_printed(capfd: pytest.CaptureFixture[str]) -> Iterator[None]:
+def nothing_is_printed(capfd, monkeypatch) -> Iterator[None]:
     """Check that libraries print no progress bar and no warning."""
+    monkeypatch.delitem(sys.modules, "ipykernel", raising=False)  # a notebook would get a bar
     yield
     assert capfd.readouterr().err == ""
