@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 import pandas as pd
@@ -12,11 +13,12 @@ from matplotlib.lines import Line2D
 from teleport_bench.benchmark.entries import CURVE_AXES, Entry
 from teleport_bench.benchmark.ranks import REFERENCE, Standings
 from teleport_bench.core.metrics import METRICS
+from teleport_bench.report.chart_drawing import draw_curve, set_axis
 from teleport_bench.report.csv_files import frame_to_csv
 from teleport_bench.report.drawing import PLAIN, Drawing, panels, render
-from teleport_bench.report.items.figures import draw_curves, scale_cost_axis
+from teleport_bench.report.items.figure_axes import cost_axis
+from teleport_bench.report.items.figures import line_of
 from teleport_bench.report.style import Style, alternatives, apply_overrides, style_of
-from teleport_bench.suite.items import FigureSpec
 from teleport_bench.suite.styles import StyleSpec
 
 N_BEST = 3
@@ -40,15 +42,18 @@ def curve_picture(standings: Standings, look: StyleSpec = PLAIN) -> Drawing | No
     is_log = METRICS[task.score].log and 0 < 10 * min(values) < max(values)
     with panels(name, len(CURVE_AXES), look) as (figure, axes, _):
         for ax, x in zip(axes, CURVE_AXES, strict=True):
-            spec = FigureSpec(name="curves", x=x, y=task.score)
-            draw_curves(ax, spec, [(s, e.curve) for s, e in zip(styles, entries, strict=True)])
+            ends = [entry.curve[-1][x] for entry in entries]
+            x_axis = cost_axis(x, AXIS_NAMES[x], [ends], seconds=True)
+            x_axis = replace(x_axis, log=look.xscale == "log") if look.xscale else x_axis
+            set_axis(ax, "x", x_axis)
+            ax.set_yscale("log" if is_log else "linear")
             for style, entry in zip(styles, entries, strict=True):
+                line = line_of(entry.label, [point[x] for point in entry.curve], entry.curve)
+                draw_curve(ax, line, style, x_axis)
+            for style, entry, end in zip(styles, entries, ends, strict=True):
                 score = entry.summary().mean
                 if score is not None:
-                    ax.plot(entry.curve[-1][x], score, color=style.colour, **SCORE_MARK)
-            scale_cost_axis(ax, spec, look, [entry.curve[-1][x] for entry in entries])
-            ax.set(xlabel=AXIS_NAMES[x], yscale="log" if is_log else "linear")
-        axes[0].xaxis.set_major_formatter("{x:g}")
+                    ax.plot(end, score, color=style.colour, **SCORE_MARK)
         axes[0].set_ylabel(METRICS[task.score].label)
         handles = [
             Line2D([], [], label=e.label, **s.line) for s, e in zip(styles, entries, strict=True)

@@ -18,6 +18,7 @@ from teleport_bench.benchmark.tasks import Task
 from teleport_bench.report.build import template
 from teleport_bench.report.drawing import PLAIN, Drawing
 from teleport_bench.report.ownership import PAGE, files_of
+from teleport_bench.report.page_data import with_data
 from teleport_bench.report.ranks import Place
 from teleport_bench.report.table import Table, in_prose, listed
 from teleport_bench.suite.styles import StyleSpec
@@ -130,7 +131,7 @@ class Ranking:
             tables=self.tables.values(),
             about={each.task.name: each.task.source.get("about", "") for each in self.standings},
         )
-        return files | {PAGE: page.encode()}
+        return files | {PAGE: with_data(page, files)}
 
     def __repr__(self) -> str:
         return repr(next(iter(self.tables.values())))

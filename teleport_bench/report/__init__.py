@@ -4,6 +4,8 @@
 - build.py, folders.py: from results to files
 - items/: tables, figures, maps and claims
 - statistics.py, ranks.py, verdict.py: who is ahead
+- chart.py: the description of a figure, which chart_drawing.py and the page's charts.js draw
+- page_data.py, *.j2, *.js: the page; overview.py: the page over all suites
 - table.py, latex_tables.py, drawing.py, style.py: rendering
 - loaded_results.py: `tb.load_results`
 - benchmarks/: the reports of `kernels` and `rounds`

@@ -24,6 +24,7 @@ from matplotlib.text import Text
 from matplotlib.ticker import FixedFormatter, FixedLocator, NullLocator, ScalarFormatter
 
 from teleport_bench.core.errors import UserError
+from teleport_bench.report.chart import Chart
 from teleport_bench.report.latex import latex
 from teleport_bench.report.table import Table
 from teleport_bench.suite.items import Item
@@ -44,6 +45,8 @@ class Drawing:
     """Its entry in the suite; None for a figure that the report adds by itself."""
     points: Sequence[Mapping[str, Any]] = ()
     """The drawn points, as in the CSV file."""
+    chart: Chart | None = None
+    """Its description, from which the page draws it too; None if the page only shows the image."""
 
     def save(self, path: str | Path) -> None:
         """Write the figure to a file.

@@ -220,7 +220,7 @@ def test_a_budget_may_pay_for_the_rounds_of_another_grid_point(tmp_path):
     assert dsgd[0]["mean"] == dsgd[1]["mean"]
     for title in ("Equal time", f"rounds T = {rounds}"):
         assert f">{title}<" in drawing.forms["svg"].decode()
-        assert f'"title":"{title}"' in (tmp_path / "budgets/index.html").read_text("utf-8")
+        assert title in [panel.column_title for panel in drawing.chart.panels]
     results.to_parquet(tmp_path / "frames")
 
     content["figure"] = [figure | {"panel_titles": {"30s": "Equal time"}}]

@@ -7,6 +7,7 @@ import pytest
 from pages import ONE_FIGURE
 
 from teleport_bench import Suite
+from teleport_bench.report import chart_drawing
 from teleport_bench.report.items import figures
 
 
@@ -48,13 +49,20 @@ def folder(finished, tmp_path):
 def drawn(monkeypatch):
     """The axes of each panel that is drawn, with its points as a list of dicts."""
     found = []
-    panel = figures.draw_panel
+    axes = []
+    draw_panel, draw = chart_drawing.draw_panel, figures.draw
 
-    def watch(ax, *rest):
-        found.append((ax, panel(ax, *rest)))
-        return found[-1][1]
+    def watch(*arguments):
+        axes.clear()
+        drawing = draw(*arguments)
+        for i, ax in enumerate(axes):
+            found.append((ax, [point for point in drawing.points if point["panel"] == i]))
+        return drawing
 
-    monkeypatch.setattr(figures, "draw_panel", watch)
+    monkeypatch.setattr(figures, "draw", watch)
+    monkeypatch.setattr(
+        chart_drawing, "draw_panel", lambda ax, *rest: axes.append(ax) or draw_panel(ax, *rest)
+    )
     return found
 
 

@@ -1,8 +1,11 @@
 """Helpers that read the files of a report, and parts of suites for several tests."""
 
+import base64
 import csv
+import gzip
 import html
 import io
+import json
 import re
 from html.parser import HTMLParser
 
@@ -21,6 +24,13 @@ def rows_of(markdown):
 def csv_rows(content):
     """Return the rows of a CSV file by column."""
     return list(csv.DictReader(io.StringIO(content.decode())))
+
+
+def page_data(page):
+    """Return the charts and the explorer that are packed into a page."""
+    text = page.decode() if isinstance(page, bytes) else page
+    packed = re.search(r'id="data\.">(.*?)<', text)[1]
+    return json.loads(gzip.decompress(base64.b64decode(packed)))
 
 
 class Page(HTMLParser):

@@ -1,107 +1,235 @@
-"""The page in a browser: what can be clicked works, and what is shown can be read."""
+"""The page in a browser: what can be clicked works, and what is shown is right and can be read."""
 
-from __future__ import annotations
-
-import html
-import json
 import re
 import shutil
-import subprocess
-from collections.abc import Callable
-from pathlib import Path
-from typing import Any
+import statistics
+import time
+import xml.etree.ElementTree as ET
 
+import browsers
 import pytest
-from pages import ONE_FIGURE
+from pages import ONE_FIGURE, Page
 
+import teleport_bench as tb
 from teleport_bench.report.build import build
+from teleport_bench.report.folders import open_report
+from teleport_bench.report.items import figures
+from teleport_bench.report.results import Results
 
-NAMES = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable", "chrome")
-PROGRAM = next((path for name in NAMES if (path := shutil.which(name))), "")
-pytestmark = pytest.mark.skipif(not PROGRAM, reason="no Chromium or Chrome on this machine")
+GAP = "objective_gap"
+TOKENS = "TELEPORTATION, k=1"
+SOURCE = {
+    "title": "Curves",
+    "run": {"problem": "quadratic", "lr": 0.05, "rounds": 40, "eval_every": 5},
+    "grid": {"nodes": [4, 8], "seed": [0, 1, 2]},
+    "method": [
+        {"algorithm": "dsgd", "grid": {"topology": ["ring", "star"]}},
+        {"algorithm": "teleportation", "active": 1},
+        {"algorithm": "allreduce"},
+    ],
+    "table": [{"name": "gap", "values": [GAP, "consensus"], "pivot": "nodes", "scale": 100}],
+    "figure": [
+        {"name": "curves", "y": GAP, "where": {"nodes": 8, "topology": ["ring", "complete"]}},
+        {"name": "cost", "y": GAP, "x": "gradients", "where": {"topology": "ring"}},
+    ],
+}
+EXPLORER = '[id="explorer."]'
 
-LISTEN = "<script>const errors = []; onerror = (text) => errors.push(text)</script>"
-ANSWER = """<script>(async () => {%s})().catch((error) => errors.push(String(error)))
-  .then((value) => parent.postMessage(JSON.stringify([value ?? null, errors]), "*"))</script>"""
-FRAME = """<iframe src="page.html%s" width="%d" height="900"></iframe>
-<script>onmessage = (event) => { document.documentElement.textContent = event.data }</script>"""
-"""A frame may be narrower than any window."""
+
+@pytest.fixture(scope="module")
+def results(tmp_path_factory):
+    """The folder of a small suite that was run."""
+    out = tmp_path_factory.mktemp("out")
+    tb.run_suite(tb.Suite.from_source("curves", SOURCE), out, compile="off", progress=False)
+    return out / "curves"
+
+
+@pytest.fixture(scope="module")
+def page(results, tmp_path_factory):
+    """Its page, without its folder, as if it had been mailed."""
+    return shutil.copy(results / "index.html", tmp_path_factory.mktemp("mail") / "index.html")
+
+
+@pytest.fixture(scope="module", params=["chromium", "firefox"])
+def reader(request, tmp_path_factory):
+    downloads = tmp_path_factory.mktemp("downloads")
+    with browsers.start(request.param, downloads) as driver:
+        yield browsers.Reader(driver, downloads)
 
 
 @pytest.fixture
-def ask(finished: Path, tmp_path: Path) -> Callable[..., Any]:
-    """Open a page, by default that of a finished suite, at an anchor, run the body of a function in
-    it, and return its value, as JSON has it."""
+def open_built(reader, tmp_path):
+    """Open the page of a suite with hand-made records."""
 
-    def ask(script: str, anchor: str = "", width: int = 1280, *flags: str, page: str = "") -> Any:
-        text = page or (finished / "out" / "suite" / "index.html").read_text("utf-8")
-        text = text.replace("<head>", f"<head>{LISTEN}").replace("</body>", ANSWER % script)
-        (tmp_path / "page.html").write_text(text, "utf-8")
-        (tmp_path / "frame.html").write_text(FRAME % (anchor, width))
-        options = ["--headless=new", "--no-sandbox", "--disable-gpu", "--window-size=1300,1000"]
-        options += [f"--user-data-dir={tmp_path}/user", "--virtual-time-budget=9000", "--dump-dom"]
-        address = (tmp_path / "frame.html").as_uri()
-        done = subprocess.run([PROGRAM, *options, *flags, address], capture_output=True, check=True)
-        answer = re.search(r"<html>(.*)</html>", done.stdout.decode(), re.DOTALL)
-        assert answer, done
-        value, errors = json.loads(html.unescape(answer[1]))
-        assert errors == []
-        return value
+    def open_built(suite, records):
+        (tmp_path / "index.html").write_bytes(build(suite, records)[1]["index.html"])
+        return reader.open(tmp_path / "index.html")
 
-    return ask
+    return open_built
 
 
-def test_choices_change_the_figure_and_are_kept_in_the_address(
-    ask: Callable[..., Any],
-) -> None:
-    axes, changed, cells, query = ask("""
-        const figure = document.querySelector("#curves"), panels = figure.querySelector(".panels");
-        const first = panels.innerHTML, select = figure.querySelector("select");
-        select.value = "gradients";
-        select.dispatchEvent(new Event("change"));
-        figure.querySelector(".legend button").click();
-        document.querySelector("[data-name=gap] th:nth-child(2) button").click();
-        const cells = [...document.querySelectorAll("[data-name=gap] td:nth-child(2)")];
-        return [[...select.options].map((o) => o.value), panels.innerHTML !== first,
-          cells.map((c) => parseFloat(c.textContent)), location.hash.split("?")[1]];
-    """)
-    assert {"rounds", "epochs", "gradients", "bytes_total", "time", "seconds"} <= set(axes)
-    assert changed
-    assert cells == sorted(cells)
-    assert set(query.split("&")) == {"curves.x=gradients", "curves.off=0", "gap.sort=1"}
-    script = """
-        const figure = document.querySelector("#curves");
-        return [figure.querySelector("select").value,
-          figure.querySelector(".legend button").ariaPressed,
-          Math.abs(figure.getBoundingClientRect().top) < 200];
-    """
-    assert ask(script, f"#curves?{query}") == ["gradients", "false", True]
+def recorded(results, algorithm, nodes, name, topology="ring"):
+    """Return the mean over the seeds at each evaluation, straight from the records."""
+    suite, records = open_report(results)
+    curves = [
+        records[run.id].curves[name]
+        for run in suite.planned()
+        if (run.spec.algorithm["name"], run.spec.nodes) == (algorithm, nodes)
+        and run.spec.topology["name"] == topology
+    ]
+    assert len(curves) == 3
+    return [statistics.mean(values) for values in zip(*curves, strict=True)]
 
 
-def test_a_third_click_on_a_heading_restores_the_order(ask: Callable[..., Any]) -> None:
-    shown = ask("""
-        return Array.from({ length: 7 }, () => {
-          const cells = [...document.querySelectorAll("[data-name=gap] td:first-child")];
-          document.querySelector("[data-name=gap] th button").click();
-          return cells.map((c) => c.textContent);
-        });
-    """)
-    assert shown[0] == shown[3] == shown[6]
-    assert shown[1] == shown[4] == sorted(shown[0]) != shown[2] == shown[5]
+def lines(reader, figure):
+    """Return the x and y of the lines of a figure, by name."""
+    script = """return document.querySelector(arguments[0] + " .plot").data
+        .filter((trace) => trace.name).map(({name, x, y}) => [name, x, y])"""
+    return {name: (x, y) for name, x, y in reader.ask(script, figure)}
 
 
-def test_pointing_at_a_figure_shows_the_values_of_all_methods(ask: Callable[..., Any]) -> None:
-    tip = ask("""
-        const svg = document.querySelector("#curves .panel svg"), box = svg.getBoundingClientRect();
-        svg.dispatchEvent(new PointerEvent("pointermove", { clientX: box.left + box.width / 2 }));
-        return document.querySelector("#curves .tip:not([hidden])").innerText;
-    """)
-    assert tip.startswith("4 rounds")
-    assert tip.count("[") == 3  # methods, each with its range over seeds
+def axis(reader, figure, name):
+    """Return whether an axis of a figure is logarithmic, and its range."""
+    script = """const axis = document.querySelector(arguments[0] + " .plot").layout[arguments[1]];
+        return [axis.type === "log", axis.range]"""
+    log, ends = reader.ask(script, figure, name)
+    return log, [10**end if log else end for end in ends]
+
+
+@pytest.mark.parametrize(
+    ("method", "algorithm", "index"), [("D-SGD", "dsgd", 1), (TOKENS, "teleportation", 7)]
+)
+def test_a_tooltip_on_a_cost_axis_has_a_recorded_value_at_its_own_x(
+    reader, page, results, method, algorithm, index
+):
+    """These points are at 40 and at 35 gradients."""
+    reader.open(page, "#curves?curves.x=gradients&curves.off=2")
+    name, value, *place = reader.point_at("#curves", method, index - 1)  # without the start
+    gradients = recorded(results, algorithm, 8, "gradients")[index]
+    assert name == method
+    assert " ".join(place).endswith(f"gradients computed, all nodes: {gradients:g}")
+    gap = recorded(results, algorithm, 8, GAP)[index]
+    assert float(value.split()[0]) == pytest.approx(gap, rel=1e-4)
+
+
+def test_at_equal_rounds_a_tooltip_has_all_methods(reader, page, results):
+    *values, rounds = sorted(reader.open(page).point_at("#curves", "D-SGD", 2), key=str.isdigit)
+    shown = dict(text.split(" [")[0].split(": ") for text in values)
+    assert (rounds, len(shown)) == ("10", 3)
+    gap = recorded(results, "teleportation", 8, GAP)[2]
+    assert float(shown[TOKENS]) == pytest.approx(gap, rel=1e-4)
+
+
+@pytest.mark.parametrize("index", [0, 4, -1])
+def test_a_tapped_value_stays_on_the_screen(reader, page, index):
+    tip = reader.open(page, phone=True).point_at("#cost", TOKENS, index, "touch")
+    time.sleep(0.5)
+    assert reader.texts("#cost .hovertext .line") == tip
+    script = """return ["#cost .hovertext", "#cost .plot"]
+        .map((selector) => document.querySelector(selector).getBoundingClientRect())"""
+    box, plot = reader.ask(script)
+    assert 0 <= plot["left"] <= box["left"] + 1 < box["right"] - 1 <= plot["right"]
+
+
+def test_the_page_and_the_figure_for_papers_have_the_same_axes(reader, page, results, drawn):
+    data = Results.of(*open_report(results))
+    figures.draw(data, data.suite.spec.figure[1])
+    reader.open(page)
+    for (ax, _), number in zip(drawn, ("", "2"), strict=True):
+        assert (ax.get_xscale(), ax.get_yscale()) == ("log", "log")
+        assert axis(reader, "#cost", f"xaxis{number}") == (True, pytest.approx(ax.get_xlim()))
+        assert axis(reader, "#cost", f"yaxis{number}") == (True, pytest.approx(ax.get_ylim()))
+
+
+def test_with_a_logarithmic_x_the_range_of_y_leaves_out_the_start(reader, page, results):
+    start, *later = recorded(results, "allreduce", 8, GAP, "complete")
+    reader.open(page, "#curves?curves.logy=false&curves.off=0,1")
+    assert axis(reader, "#curves", "yaxis")[1][1] >= start
+    reader.find("#curves [name=logx]").click()
+    assert max(later) < axis(reader, "#curves", "yaxis")[1][1] < start
+
+
+@pytest.mark.parametrize("values", [(98.5, 99.2), (11, 70), (3e-9, 8e-9), (1e-12, 1)])
+@pytest.mark.usefixtures("undrawn")
+def test_a_logarithmic_axis_has_several_whole_labels(open_built, hand, values):
+    edit = lambda source: source.update(figure=[ONE_FIGURE])  # noqa: E731
+    reader = open_built(*hand(lambda run: values[run.spec.nodes == 6], edit=edit))
+    script = """return [...document.querySelectorAll("#finals .ytick text")]
+        .map((text) => text.dataset.unformatted)"""
+    texts = [re.sub(r"^10<", "1×10<", text).replace("−", "-") for text in reader.ask(script)]
+    ticks = [float(re.sub(r"×10<sup>(.*)</sup>", r"e\1", text)) for text in texts]
+    log, (low, high) = axis(reader, "#finals", "yaxis")
+    assert log
+    assert len(ticks) >= 3
+    assert all(0.999 * low <= tick <= 1.001 * high for tick in ticks)
+
+
+def test_a_figure_is_saved_as_it_is_shown(reader, page, results):
+    link = "#curves [data-form=svg]"
+    assert reader.open(page).download(link) == (results / "figures/curves.svg").read_bytes()
+    reader.choose("#curves select", "bytes_total")
+    reader.find("#curves .legend button").click()
+    text = "".join(ET.fromstring(reader.download(link)).itertext())
+    assert "bytes sent, all nodes" in text
+    assert TOKENS in text
+    assert "D-SGD" not in text
+    assert reader.download("#curves [data-form=png]").startswith(b"\x89PNG")
+
+
+def test_a_page_without_its_folder_saves_the_files_that_it_links_to(reader, page, results):
+    reader.open(page)
+    for path in ("tables/gap.csv", "tables/gap.float.tex", "figures/cost.pdf", "runs.csv"):
+        assert reader.download(f'[href="{path}"]') == (results / path).read_bytes()
+    assert reader.ask("return document.querySelector(\"a:not([download], [href^='#'])\")") is None
+
+
+def test_the_explorer_shows_any_curve_of_the_records(reader, page, results):
+    reader.open(page)
+    choices = {"y": "consensus", "x": "bytes_per_node", "nodes": "8", "topology": "star"}
+    for key, value in choices.items():
+        reader.choose(f"{EXPLORER} [name={key}]", value)
+    shown = lines(reader, EXPLORER)
+    assert [*shown] == ["D-SGD", "All-reduce SGD"]  # which has no graph
+    for values, name in zip(shown["D-SGD"], ("bytes_per_node", "consensus"), strict=True):
+        expected = recorded(results, "dsgd", 8, name, "star")
+        assert values[-8:] == pytest.approx(expected[-8:], rel=1e-4)
+    address = reader.ask("return location.hash")
+    assert lines(reader.open(page, address), EXPLORER) == shown
+    reader.choose(f"{EXPLORER} [name=nodes]", "*")
+    assert reader.texts(f"{EXPLORER} .annotation") == ["n = 4, star", "n = 8, star"]
+
+
+def test_an_address_is_followed_in_a_tab_that_shows_the_page(reader, page):
+    def choices():
+        return reader.ask("""return [document.querySelector("#curves select").value,
+            document.querySelector("#curves .legend button").getAttribute("aria-pressed"),
+            document.querySelectorAll("[aria-sort=descending]").length]""")
+
+    reader.open(page)
+    reader.driver.get(f"{page.as_uri()}#curves?curves.x=epochs&curves.off=0&gap.sort=2-")
+    reader.wait(lambda: choices() == ["epochs", "false", 1])
+    assert "D-SGD" not in lines(reader, "#curves")
+    reader.find('nav [href="#tables."]').click()
+    assert reader.driver.current_url.endswith("#tables.?curves.x=epochs&curves.off=0&gap.sort=2-")
+    reader.driver.get(f"{page.as_uri()}#curves?curves.x=__proto__&gap.sort=99&explorer.y=%3Cb")
+    reader.wait(lambda: choices() == ["rounds", "true", 0])
+    assert len(lines(reader, "#curves")) == 3
+
+
+def test_controls_and_legend_stand_above_the_panels_and_work_by_keyboard(reader, page):
+    from selenium.webdriver import ActionChains, Keys
+
+    reader.open(page).find("#curves select").send_keys(Keys.DOWN)
+    keys = [Keys.TAB, Keys.SPACE, Keys.TAB, Keys.TAB, Keys.ENTER, Keys.TAB, Keys.SPACE]
+    ActionChains(reader.driver).send_keys(*keys).perform()
+    assert reader.ask("return location.hash").endswith("x=epochs&curves.logx=true&curves.off=0%2C1")
+    assert [*lines(reader, "#curves")] == ["All-reduce SGD"]
+    tops = [reader.find(f"#curves .{name}").rect["y"] for name in ("controls", "legend", "plot")]
+    assert tops == sorted(tops)
 
 
 @pytest.mark.usefixtures("undrawn")
-def test_a_figure_names_diverged_runs_and_draws_no_line_across_them(ask, hand):
+def test_a_figure_names_diverged_runs_and_draws_no_line_across_them(open_built, hand):
     def edit(source):
         source["grid"] = {"nodes": [4, 6, 8, 10], "topology": ["ring", "star"], "seed": [0]}
         source["method"] = [{"algorithm": "dsgd", "label": "D-SGD"}]
@@ -111,28 +239,77 @@ def test_a_figure_names_diverged_runs_and_draws_no_line_across_them(ask, hand):
     def score(run):
         return "diverged" if run.spec.nodes == 6 or run.spec.topology["name"] == "star" else 1.0
 
+    reader = open_built(*hand(score, edit=edit))
+    assert lines(reader, "#finals")["D-SGD"][0] == [4, None, 8, 10]
+    every = "".join(f"D-SGD, n = {n}: 1 of 1 diverged" for n in (4, 6, 8, 10))
+    assert reader.texts(".annotation") == ["ring", "D-SGD, n = 6: 1 of 1 diverged", "star", every]
+
+
+@pytest.mark.usefixtures("undrawn")
+def test_labels_stay_text_and_nothing_is_loaded(open_built, hand):
+    label = '<a href="x"><b>A</b></a>&lt;%{{y}}'
+
+    def edit(source):
+        source["method"] = [{"algorithm": "dsgd", "label": label}]
+        source["table"] = []
+        source["figure"] = [ONE_FIGURE | {"xlabel": "<i>n</i>", "ylabel": "a<br>b"}]
+
+    reader = open_built(*hand(edit=edit))
+    reader.find("#finals [name=logy]").click()
+    label = label.format()
+    escaped = label.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")
+    assert label in "".join(reader.point_at("#finals", escaped, 0))
+    assert reader.texts("#finals :is(.xtitle, .ytitle)") == ["<i>n</i>", "a<br>b"]
+    saved = ET.fromstring(reader.download("#finals [data-form=svg]"))
+    assert {label, "<i>n</i>", "a<br>b"} <= set(saved.itertext())
+    assert reader.texts(".plot a, .modebar-btn, .legend b") == []
+    assert reader.ask("return performance.getEntriesByType('resource')") == []
+
+
+def test_a_click_on_a_heading_below_another_sorts_by_its_column(reader, page):
+    reader.open(page)
+    table = "[data-name=gap]"
+    assert len(reader.texts(f"{table} thead tr")) == 2
+    first_order = reader.texts(f"{table} td")
+    n_columns = len(reader.texts(f"{table} thead tr:last-child th"))
+    for column in range(n_columns - 3, n_columns + 1):
+        heading = reader.find(f"{table} thead tr:last-child th:nth-child({column}) button")
+        for is_descending in (False, True):
+            heading.click()
+            cells = reader.texts(f"{table} td:nth-child({column})")
+            means = [float(cell.split()[0]) for cell in cells]
+            assert means == sorted(means, reverse=is_descending) != sorted(means)[:1] * len(means)
+        heading.click()
+        assert reader.texts(f"{table} td") == first_order
+
+
+def test_on_a_phone_a_table_is_whole_and_its_names_stay_beside_the_numbers(reader, page):
     script = """
-        return [...document.querySelectorAll(".panel")].map((panel) => [
-          panel.querySelector("path")?.getAttribute("d").replace(/[^ML]/g, ""),
-          [...panel.querySelectorAll("p")].map((note) => note.textContent)]);
+        const box = document.querySelector("[data-name=gap]"), row = box.querySelector("tbody tr");
+        box.scrollLeft = 1e4;
+        const [name, last] = [row.querySelector(".last"), row.lastElementChild];
+        const [left, right] = [name.getBoundingClientRect(), last.getBoundingClientRect()];
+        return [box.scrollLeft > 0, box.scrollHeight <= box.clientHeight + 1,
+          0 <= left.left && left.right <= right.left && right.right <= innerWidth,
+          (name.dataset.before ?? "") + " " + name.textContent];
     """
-    _, files = build(*hand(score, edit=edit))
-    ring, star = ask(script, page=files["index.html"].decode())
-    assert ring == ["MML", ["D-SGD, n = 6: 1 of 1 diverged"]]
-    assert star == [None, [f"D-SGD, n = {n}: 1 of 1 diverged" for n in (4, 6, 8, 10)]]
+    *checks, names = reader.open(page, phone=True).ask(script)
+    assert checks == [True, True, True]
+    assert "ring" in names
+    assert "D-SGD" in names
 
 
-def test_a_table_is_copied_with_the_content_of_its_files(
-    ask: Callable[..., Any], finished: Path
-) -> None:
-    copied = ask("""
-        const copied = [];
-        navigator.clipboard.writeText = async (text) => { copied.push(text) };
-        document.querySelectorAll("[data-name=gap] + .controls button").forEach((b) => b.click());
-        return copied;
-    """)
-    tables = finished / "out" / "suite" / "tables"
-    assert copied == [(tables / f"gap.{form}").read_text("utf-8") for form in ("tex", "csv")]
+def test_a_table_is_copied_as_in_its_files_and_the_button_gets_its_name_back(reader, page, results):
+    reader.open(page).ask("""window.copied = [];
+        navigator.clipboard.writeText = (text) => window.copied.push(text)""")
+    buttons = "[data-name=gap] + .controls button"
+    for n, which in enumerate((":first-child", ":last-child", ":last-child"), 1):
+        reader.find(buttons + which).click()
+        reader.wait(lambda n=n: reader.ask("return window.copied.length") == n)
+    copied = reader.ask("return window.copied")
+    assert copied[:2] == [(results / f"tables/gap.{f}").read_text("utf-8") for f in ("tex", "csv")]
+    reader.wait(lambda: reader.texts(buttons) == ["Copy as LaTeX", "Copy as CSV"])
+    assert "CSV (in fractions, not percent)" in "".join(Page(page.read_text("utf-8")).texts)
 
 
 UNREADABLE = """
@@ -167,15 +344,14 @@ REPEATED = (
 
 
 @pytest.mark.parametrize("dark", [False, True])
-def test_a_page_is_readable_on_a_phone_without_sideways_scrolling(
-    ask: Callable[..., Any], dark: bool
-) -> None:
+def test_a_page_is_readable_on_a_phone_without_sideways_scrolling(page, tmp_path, dark):
     script = f"""
         const page = document.documentElement, back = getComputedStyle(document.body);
-        return [page.scrollWidth <= page.clientWidth, back.backgroundColor,
-          {UNREADABLE}, {UNNAMED}, {REPEATED}];
+        return [page.scrollWidth <= 390, back.backgroundColor, {UNREADABLE}, {UNNAMED}, {REPEATED}];
     """
-    fits, back, *found = ask(script, "", 390, *["--force-dark-mode"] * dark)
+    with browsers.start("chromium", tmp_path, dark=dark) as driver:
+        fits, back, *found = browsers.Reader(driver, tmp_path).open(page, phone=True).ask(script)
+        assert driver.get_log("browser") == []
     assert fits
     assert (back == "rgb(255, 255, 255)") != dark
     assert found == [[], [], []]

@@ -16,7 +16,7 @@ from pages import ONE_FIGURE, assert_image, csv_rows, draw, many, missed, of, ro
 
 import teleport_bench as tb
 from teleport_bench.core.registry import TOPOLOGIES
-from teleport_bench.report import drawing
+from teleport_bench.report import chart_drawing, drawing
 from teleport_bench.report.build import build
 from teleport_bench.report.folders import open_report
 from teleport_bench.report.items import figures
@@ -272,11 +272,11 @@ def test_a_figure_has_a_grid_of_panels(zetas, drawn):
 
 
 def axes_of(suite, records, spec):
-    """Draw the only panel of a figure without saving it."""
+    """Draw the first panel of a figure."""
     item = FigureSpec.model_validate(ONE_FIGURE | spec)
-    view = Results.of(suite, records).view(item, [item.x, item.y])
+    chart = figures.draw(Results.of(suite, records), item).chart
     with drawing.canvas("panel", 3, 2) as figure:
-        figures.draw_panel(ax := figure.subplots(), view, item, suite.style(item), {})
+        chart_drawing.draw_panel(ax := figure.subplots(), chart.panels[0], chart)
     return ax
 
 
@@ -332,10 +332,11 @@ def test_the_note_on_a_missing_line_lies_below_the_other_lines(hand, drawn):
         source["figure"] = [ONE_FIGURE | {"x": "nodes"}]
 
     draw(*hand(of("D-SGD", 4, 1, "diverged"), edit=edit))
-    ax, _ = drawn[0]
+    ax, points = drawn[0]
     (note,) = ax.texts
     assert ax.get_yscale() == "log"
-    assert note.get_window_extent().ymax < ax.transData.transform(ax.dataLim.minpos)[1]
+    lowest = min(point["min"] for point in points)
+    assert note.get_window_extent().ymax < ax.transData.transform((4, lowest))[1]
 
 
 def test_the_note_on_missing_lines_stays_within_a_narrow_panel(hand, drawn):

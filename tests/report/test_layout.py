@@ -8,6 +8,7 @@ import math
 import pickle
 
 import pytest
+from pages import page_data
 from scipy import stats
 
 import teleport_bench as tb
@@ -260,20 +261,23 @@ def test_problems_get_panels_and_graphs_get_lines(results, drawn):
 def test_only_the_panels_of_one_problem_share_their_y_axis(results, drawn):
     data = results(figure=[FIGURE | {"columns": "topology"}])
     _, files = build(data.suite, data.records)
+    (chart,) = page_data(files["index.html"])["charts"].values()
     limits = [ax.get_ylim() for ax, _ in drawn]
     assert len({*limits[:3]}) == len({*limits[3:]}) == 1
     assert limits[0][1] < limits[3][0]
-    assert files["index.html"].count(b'"y_axis":3') == 3
+    assert [panel["y"]["limits"] for panel in chart["panels"]] == [[*pair] for pair in limits]
 
 
 @pytest.mark.parametrize(("rounds", "is_shared"), [(20, True), (100, False)])
-def test_curves_share_their_x_axis_only_if_they_are_equally_long(results, drawn, rounds, is_shared):
+def test_curves_share_their_x_axis_only_if_they_are_equally_long(
+    results, monkeypatch, rounds, is_shared
+):
     problems = [{"problem": {"dim": 2}, "rounds": 20}, {"problem": {"dim": 3}, "rounds": rounds}]
     curves = FIGURE | {"x": "rounds", "rows": "problem.dim"}
     data = results(figure=[curves], grid={"*": problems, "nodes": [4]})
-    figures.draw(data, data.suite.spec.figure[0])
-    (upper, _), (lower, _) = drawn
-    assert upper.get_shared_x_axes().joined(upper, lower) == is_shared
+    monkeypatch.setattr(figures, "MIN_CURVE", 2)
+    upper, lower = figures.draw(data, data.suite.spec.figure[0]).chart.panels
+    assert (upper.x == lower.x) == is_shared
 
 
 def test_a_method_has_one_colour_in_all_figures(results, drawn):
@@ -284,7 +288,7 @@ def test_a_method_has_one_colour_in_all_figures(results, drawn):
         figures.draw(data, spec)
     (both, _), *alone = drawn
     colours = {line.get_color() for ax, _ in alone for line in ax.lines}
-    assert colours == {both.lines[3].get_color()}
+    assert colours == {both.lines[-1].get_color()} != {both.lines[0].get_color()}
 
 
 def test_the_search_for_k_has_the_colour_of_its_method(tmp_path):

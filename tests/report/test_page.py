@@ -1,6 +1,5 @@
 """The page: hostile text is escaped, and the origin of the runs is shown."""
 
-import json
 import re
 import xml.etree.ElementTree as ET
 
@@ -102,9 +101,9 @@ def test_a_page_escapes_hostile_text(hand):
     suite, records = hand(of(LABEL, 4, 1, "failed"), edit=edit)
     _, files = build(suite, records)
     page = Page(files["index.html"].decode())
-    assert page.tags.count("script") == 2  # the page's own, and its data, which has these texts too
-    json.loads(page.scripts[0])
-    assert HOSTILE not in page.scripts[1]
+    *packed, own = page.scripts
+    assert [bool(re.fullmatch(r"[\w+/=]+", text)) for text in packed] == [True] * 3
+    assert HOSTILE not in own
     assert page.handlers == []
     assert page.tags.count("img") == 1
     text = "".join(page.texts)

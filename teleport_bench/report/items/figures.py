@@ -5,36 +5,33 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from itertools import pairwise
 from typing import Any
 
 import numpy as np
-from matplotlib import ticker
-from matplotlib.axes import Axes
-from matplotlib.lines import Line2D
-from matplotlib.transforms import ScaledTranslation
 
 from teleport_bench.conditions.network import is_in_seconds
-from teleport_bench.core.metrics import AXIS_LABELS, METRICS, TO_TARGET, setting
+from teleport_bench.core.metrics import AXIS_LABELS, TO_TARGET
+from teleport_bench.report.chart import Axis, Chart, Line, Panel, limits_of
+from teleport_bench.report.chart_drawing import draw_chart
 from teleport_bench.report.csv_files import to_csv
-from teleport_bench.report.drawing import Content, Drawing, add_warning, fixed_ticks, panels, render
+from teleport_bench.report.drawing import Content, Drawing
+from teleport_bench.report.items.figure_axes import cost_axis, cropped, metric_axis, setting_axis
 from teleport_bench.report.items.panels import Layout, arrange, lines_of, runs_at
 from teleport_bench.report.layout import Titles
 from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.statistics import Result, summarise, t_interval
-from teleport_bench.report.style import Style
 from teleport_bench.report.table import equation
 from teleport_bench.suite.items import FigureSpec
 from teleport_bench.suite.settings import order, show
 from teleport_bench.suite.styles import StyleSpec
 
 MIN_CURVE = 3  # with fewer evaluations, only the final values are drawn
-FAR = 5  # an axis of costs is logarithmic if the curves' ends differ by more than this factor
 MAX_NOTES = 12  # lines of text that fit into a panel
-TARGET: dict[str, Any] = {"color": "#666666", "linewidth": 0.8, "linestyle": ":"}
 Point = dict[str, Any]  # the point of a method at one x, as a row of the figure's CSV file
-NOT_IN_CSV = ("axes", "panel")  # the parts of a point that only the page needs
-Line = tuple[Style, list[Point]]
+NOT_IN_CSV = ("axes", "panel")  # the parts of a point that are no columns of that file
+PointsByLine = dict[str, list[Point]]  # those of one panel, by the name of their line
 
 
 def content(results: Results, spec: FigureSpec) -> Content:
@@ -54,37 +51,157 @@ def draw(results: Results, spec: FigureSpec) -> Drawing:
     """
     look = results.suite.style(spec)
     layout = arrange(results, spec)
-    view = layout.view
-    options: dict[str, Any] = {"sharey": False}
-    if layout.n_columns:
-        # Curves only share their x axis within a column: other numbers of nodes send other bytes.
-        of_curves = "col" if _rows_are_equally_long(layout) else "none"
-        options |= {"columns": layout.n_columns, "sharex": of_curves if spec.curve else "all"}
-    points: list[Point] = []
+    by_panel = []
+    all_points: list[Point] = []
     in_csv: list[Point] = []  # which has a reference line of several panels only once
     drawn: set[ReportedRun] = set()
-    with panels(spec.name, len(layout.panels), look, **options) as (figure, grid, n_columns):
-        _share_y_axes(grid, layout, n_columns)
-        if not (spec.curve or layout.n_columns):
-            for ax in grid[1:]:  # wrapped panels all keep their numbers, unlike those of a grid
-                ax.sharex(grid[0])
-        for i, (ax, panel) in enumerate(zip(grid, layout.panels, strict=True)):
-            runs = {run.label: run for run in runs_at(view.runs, panel.at)}
-            for point in draw_panel(ax, view, spec, look, panel.at):
-                run = runs[point["method"]]
-                points.append({key: run.value(key) for key in layout.keys} | point | {"panel": i})
-                if run not in drawn:
-                    in_csv.append(points[-1])
-            drawn.update(runs.values())
-            # In a grid, only the top row has titles, and only the last column names the rows.
-            if look.titles and (i < n_columns or not layout.n_columns):
-                ax.set_title(panel.column_title)
-            if look.titles and panel.row_title and i % n_columns == n_columns - 1:
-                ax.text(1.02, 0.5, panel.row_title, rotation=270, va="center")
-                ax.texts[-1].set(transform=ax.transAxes, parse_math=False)
-        handles, title = _legend(view, spec, look)
-        forms = render(figure, results.suite.note, look, handles, title) | {"csv": _csv(in_csv)}
-        return Drawing(spec.name, spec.caption or spec.name, forms, spec, points)
+    for i, panel in enumerate(layout.panels):
+        runs = runs_at(layout.view.runs, panel.at)
+        by_label = {run.label: run for run in runs}
+        by_panel.append(points(runs, spec, look.spread))
+        for point in by_panel[-1]:
+            run = by_label[point["method"]]
+            all_points.append({key: run.value(key) for key in layout.keys} | point | {"panel": i})
+            if run not in drawn:
+                in_csv.append(all_points[-1])
+        drawn.update(by_label.values())
+    chart = _describe(layout, spec, look, by_panel)
+    forms = draw_chart(spec.name, chart, look, results.suite.note) | {"csv": _csv(in_csv)}
+    return Drawing(spec.name, spec.caption or spec.name, forms, spec, all_points, chart)
+
+
+def _describe(
+    layout: Layout, spec: FigureSpec, look: StyleSpec, by_panel: Sequence[Sequence[Point]]
+) -> Chart:
+    """Describe a figure, given the points of each of its panels."""
+    view = layout.view
+    styled = lines_of(view, spec)
+    name_of = {label: name for name, (_, labels) in styled.items() for label in labels}
+    by_line = []
+    for of_panel in by_panel:
+        groups = grouped(of_panel, lambda point: name_of[point["method"]])
+        by_line.append({name: groups[name] for name in styled if name in groups})
+    legend = {name: style for name, (style, _) in styled.items()}
+    chart = Chart("curves", [], legend, legend_title(view, look), layout.n_columns, spec.x)
+
+    if not spec.curve:
+        chart = replace(chart, kind="finals")
+        lines, x_axes = _against_setting(layout, spec, look, by_line, name_of)
+    elif all(len(curve) < MIN_CURVE for curves in by_line for curve in curves.values()):
+        chart = replace(chart, kind="points")
+        lines, x_axes = _side_by_side(spec, [*legend], by_line)
+    else:
+        lines = [[curve_of(name, of, spec.x) for name, of in each.items()] for each in by_line]
+        axes = cost_axes(view, lines, spec.network)
+        own = axes.get(spec.x) or Axis(view.axis_label(spec.x, spec.network))
+        own = replace(own, log=look.xscale == "log") if look.xscale else own
+        own = own if spec.xlabel is None else replace(own, label=spec.xlabel)
+        chart = replace(chart, other_axes=axes | {spec.x: own})
+        x_axes = _fitted_to_curves(own, layout, lines)
+    if spec.xlabel is not None:
+        x_axes = [replace(axis, label=spec.xlabel) for axis in x_axes]
+    x_axes = [cropped(axis, look.xlim) for axis in x_axes]
+    return replace(chart, panels=_panels(layout, spec, lines, x_axes))
+
+
+def _panels(
+    layout: Layout, spec: FigureSpec, lines: Sequence[Sequence[Line]], x_axes: Sequence[Axis]
+) -> list[Panel]:
+    """Complete the panels with their y axes, titles, notes and targets."""
+    runs = [runs_at(layout.view.runs, panel.at) for panel in layout.panels]
+    notes = [explain_gaps(of_panel, spec) for of_panel in runs]
+    goals = [[spec.scale * v for v in targets(of, spec)] if spec.curve else [] for of in runs]
+    y_axes = {}
+    for group, members in grouped(range(len(runs)), lambda i: layout.panels[i].y_axis).items():
+        axis = metric_axis(
+            spec,
+            [lines[i] for i in members],
+            x_axes[group],
+            [value for i in members for value in goals[i]],
+            has_notes=any(notes[i] for i in members),
+        )
+        y_axes[group] = replace(axis, group=group)
+    return [
+        Panel(x, y_axes[at.y_axis], lines[i], at.column_title, at.row_title, notes[i], goals[i])
+        for i, (x, at) in enumerate(zip(x_axes, layout.panels, strict=True))
+    ]
+
+
+def line_of(name: str, x: Sequence[float], of_line: Sequence[Point]) -> Line:
+    """Return the line through some points, which stand at these x."""
+    low = [point.get("low", point["min"]) for point in of_line]
+    high = [point.get("high", point["max"]) for point in of_line]
+    return Line(name, x, [*map(height, of_line)], low, high)
+
+
+def curve_of(name: str, of_line: Sequence[Point], x: str) -> Line:
+    """Return the line through the points of a curve, with its x on all of its axes."""
+    known = [axis for axis in AXIS_LABELS if all(axis in point["axes"] for point in of_line)]
+    other_x = {axis: [point["axes"][axis] for point in of_line] for axis in known}
+    return replace(line_of(name, [point[x] for point in of_line], of_line), other_x=other_x)
+
+
+def cost_axes(
+    view: Results, panels: Sequence[Sequence[Line]], network: Mapping[str, Any]
+) -> dict[str, Axis]:
+    """Return the axes that any of the curves have, by name, without their ranges."""
+    seconds = is_in_seconds(view.network(network))
+    axes = {}
+    for name in AXIS_LABELS:
+        ends = [[line.other_x[name][-1] for line in of if name in line.other_x] for of in panels]
+        if any(ends):
+            axes[name] = cost_axis(name, view.axis_label(name, network), ends, seconds=seconds)
+    return axes
+
+
+def _fitted_to_curves(axis: Axis, layout: Layout, lines: Sequence[Sequence[Line]]) -> list[Axis]:
+    """Give each panel an x axis with the range of its curves."""
+    # Curves only share their x axis within a column: other numbers of nodes send other bytes.
+    is_shared = layout.n_columns and _rows_are_equally_long(layout)
+    groups = [i % layout.n_columns if is_shared else i for i in range(len(lines))]
+    axes = {}
+    for group, members in grouped(range(len(lines)), groups.__getitem__).items():
+        values = (x for i in members for line in lines[i] for x in line.x)
+        axes[group] = replace(axis, limits=limits_of(values, log=axis.log), group=group)
+    return [axes[group] for group in groups]
+
+
+def _against_setting(
+    layout: Layout,
+    spec: FigureSpec,
+    look: StyleSpec,
+    by_line: Sequence[PointsByLine],
+    name_of: Mapping[str, str],
+) -> tuple[list[list[Line]], list[Axis]]:
+    """Return the lines and the x axis of each panel, for final values against a setting."""
+    view = layout.view
+    values = sorted({x for _, x in _on_x_axis(view.runs, spec)}, key=order)
+    # Other panels may make the axis categorical, although one only has numbers.
+    names = {value: i for i, value in enumerate(values) if isinstance(value, str)}
+    lines: list[list[Line]] = []
+    for panel, of_panel in zip(layout.panels, by_line, strict=True):
+        runs = grouped(runs_at(view.runs, panel.at), lambda run: name_of.get(run.label))
+        lines.append([])
+        for name, unsorted in of_panel.items():
+            of_line = sorted(unsorted, key=lambda point: order(point[spec.x]))
+            at = [point[spec.x] for point in of_line]
+            line = line_of(name, [names[show(x)] if names else x for x in at], of_line)
+            lines[-1].append(replace(line, breaks=breaks(at, runs[name], spec)))
+    return lines, [setting_axis(spec.x, values, Titles(view.runs), look)] * len(lines)
+
+
+def _side_by_side(
+    spec: FigureSpec, names: Sequence[str], by_line: Sequence[PointsByLine]
+) -> tuple[list[list[Line]], list[Axis]]:
+    """Return the lines and the x axis of each panel, for too few evaluations to form curves."""
+    lines = []
+    axes = []
+    for i, curves in enumerate(by_line):
+        lines.append([line_of(name, [names.index(name)], of[-1:]) for name, of in curves.items()])
+        ends = {curve[-1][spec.x] for curve in curves.values()}
+        after = f"after {show(ends.pop())} {spec.x}" if len(ends) == 1 else "at the end of the runs"
+        axes.append(Axis(after, limits=(-0.7, len(names) - 0.3), ticks={}, group=i))
+    return lines, axes
 
 
 def _rows_are_equally_long(layout: Layout) -> bool:
@@ -95,81 +212,6 @@ def _rows_are_equally_long(layout: Layout) -> bool:
     ]
     columns = (lengths[i :: layout.n_columns] for i in range(layout.n_columns))
     return all(len({*filter(None, column)}) <= 1 for column in columns)
-
-
-def _share_y_axes(grid: Sequence[Axes], layout: Layout, n_columns: int) -> None:
-    """Give the panels of one problem one y axis, whose numbers neighbours do not repeat."""
-    for i, (ax, panel) in enumerate(zip(grid, layout.panels, strict=True)):
-        if panel.y_axis != i:
-            ax.sharey(grid[panel.y_axis])
-        if i % n_columns and panel.y_axis == layout.panels[i - 1].y_axis:
-            ax.tick_params(axis="y", which="both", labelleft=False)
-            ax.yaxis.get_offset_text().set_visible(False)
-
-
-def draw_panel(
-    ax: Axes, results: Results, spec: FigureSpec, look: StyleSpec, at: dict[Any, Any]
-) -> list[Point]:
-    """Draw one panel of a figure.
-
-    Args:
-        ax: The panel.
-        results: The runs of the whole figure.
-        spec: The figure's entry in the suite.
-        look: The style of the figure.
-        at: The settings, by name, that select the runs of this panel.
-
-    Returns:
-        The points that were drawn.
-    """
-    runs = runs_at(results.runs, at)
-    panel_points = points(runs, spec, look.spread)
-    by_method = grouped(panel_points, lambda point: str(point["method"]))
-    styled = lines_of(results, spec).values()
-    lines: list[Line] = [
-        (style, [point for label in labels for point in by_method.get(label, ())])
-        for style, labels in styled
-    ]
-    low, high = spec.ylim or (0, math.inf)
-    spans_decade = low >= 0 and high >= 10 * low  # log ticks of less than that are hard to read
-    # A logarithmic x axis does not show the start, where the consensus distance is 0.
-    shown = [point for point in panel_points if look.xscale != "log" or point[spec.x]]
-    lowest = [height(point) if point["min"] is None else point["min"] for point in shown]
-    if METRICS[spec.y].log and shown and spans_decade and min(lowest) > 0:
-        ax.set_yscale("log")
-
-    if not spec.curve:
-        runs_of_lines = [[run for run in runs if run.label in labels] for _, labels in styled]
-        values = sorted({x for _, x in _on_x_axis(results.runs, spec)}, key=order)
-        _draw_against_setting(ax, spec, lines, runs_of_lines, values)
-        _scale_setting_axis(ax, spec, values, Titles(results.runs))
-    elif max(map(len, by_method.values()), default=0) < MIN_CURVE:
-        _draw_final_values(ax, spec, lines)
-    else:
-        draw_curves(ax, spec, lines)
-        scale_cost_axis(ax, spec, look, [curve[-1][spec.x] for curve in by_method.values()])
-        ax.set_xlabel(results.axis_label(spec.x, spec.network))
-        if spec.x == "time" and is_in_seconds(results.network(spec.network)):
-            ax.xaxis.set_major_formatter("{x:g}")
-    if spec.curve:
-        for value in targets(runs, spec):
-            ax.axhline(spec.scale * value, zorder=1, **TARGET)
-
-    chosen = {"xscale": look.xscale, "xlim": look.xlim, "ylim": spec.ylim}
-    ax.set(**{name: value for name, value in chosen.items() if value})
-    ax.set_ylabel(spec.label_of_y)
-    if spec.xlabel is not None:
-        ax.set_xlabel(spec.xlabel)
-    if spec.y in TO_TARGET and panel_points:
-        ax.yaxis.set_major_locator(ticker.LogLocator(subs=(1, 2, 5)))
-        ax.yaxis.set_minor_locator(ticker.NullLocator())
-        ax.yaxis.set_major_formatter("{x:,.0f}" if spec.scale >= 1 else "{x:g}")
-    if gaps := explain_gaps(runs, spec):
-        add_warning(ax, gaps)
-        if not spec.curve:  # curves fill the whole range of their metric
-            for sibling in ax.get_shared_y_axes().get_siblings(ax):
-                sibling.set_ymargin(0.15)  # room for one note below the error bars
-    return panel_points
 
 
 def points(runs: Sequence[ReportedRun], spec: FigureSpec, spread: str = "range") -> list[Point]:
@@ -315,87 +357,6 @@ def height(point: Mapping[str, Any]) -> float:
     return float(point["bound"] if point["mean"] is None else point["mean"])
 
 
-def _spread(point: Point) -> tuple[Any, Any]:
-    return point.get("low", point["min"]), point.get("high", point["max"])
-
-
-def draw_curves(ax: Axes, spec: FigureSpec, lines: Sequence[Line]) -> None:
-    """Draw a line for each method, with a band for the spread over its seeds."""
-    for style, curve in lines:
-        if curve:
-            x = [point[spec.x] for point in curve]
-            ax.plot(x, [*map(height, curve)], markevery=0.2, markeredgewidth=0.75, **style.line)
-            low, high = zip(*map(_spread, curve), strict=True)
-            if low != high:
-                ax.fill_between(x, low, high, color=style.colour, alpha=0.15, linewidth=0)
-
-
-def _draw_final_values(ax: Axes, spec: FigureSpec, lines: Sequence[Line]) -> None:
-    """Draw the last values side by side, for runs with too few evaluations to form a curve."""
-    last = [(i, style, curve[-1]) for i, (style, curve) in enumerate(lines) if curve]
-    for i, style, point in last:
-        _draw_error_bar(ax, i, point, style)
-    ends = {point[spec.x] for *_, point in last}
-    after = f"after {show(ends.pop())} {spec.x}" if len(ends) == 1 else "at the end of the runs"
-    ax.set(xlabel=after, xticks=[], xlim=(-0.7, len(lines) - 0.3))
-
-
-def _draw_error_bar(ax: Axes, x: float, point: Point, style: Style) -> list[Any]:
-    """Draw a mean with its spread, and return the artists."""
-    y = point["mean"]
-    low, high = _spread(point)
-    # The mean of equal values may be rounded to just beyond them.
-    bar = ax.errorbar([x], [y], [[max(y - low, 0)], [max(high - y, 0)]], capsize=2, **style.marks)
-    return list(bar.get_children())
-
-
-def _draw_against_setting(
-    ax: Axes,
-    spec: FigureSpec,
-    lines: Sequence[Line],
-    runs_of_lines: Sequence[Sequence[ReportedRun]],
-    values: Sequence[Any],
-) -> None:
-    """Draw final values against a setting, with a line for each method and bars for the spread.
-
-    `values` are those of all panels. Where runs missed their target, the bound is drawn as a hollow
-    marker with an arrow up.
-    """
-    # Other panels may make the axis categorical, although this one only has numbers.
-    names = {value: i for i, value in enumerate(values) if isinstance(value, str)}
-    place = {
-        point[spec.x]: names[show(point[spec.x])] if names else point[spec.x]
-        for _, curve in lines
-        for point in curve
-    }
-    drawn = []
-    for (style, unsorted), runs in zip(lines, runs_of_lines, strict=True):
-        if curve := sorted(unsorted, key=lambda p: order(p[spec.x])):
-            path = np.array([(place[point[spec.x]], height(point)) for point in curve], float)
-            gaps = breaks([point[spec.x] for point in curve], runs, spec)
-            artists = ax.plot(*np.insert(path, gaps, math.nan, axis=0).T, **style.line)
-            drawn.append((style, curve, artists))
-    for i, (style, curve, artists) in enumerate(drawn):
-        # Shift the lines sideways by a few points, so that no bar hides another.
-        offset = (i - (len(drawn) - 1) / 2) * min(2.5, 20 / len(drawn))
-        figure: Any = ax.figure
-        shifted = ax.transData + ScaledTranslation(offset / 72, 0, figure.dpi_scale_trans)
-        artists[0].set_marker("")  # each point gets its marker together with its bar
-        for point in curve:
-            x = place[point[spec.x]]
-            y = height(point)
-            if point["mean"] is not None:
-                artists += _draw_error_bar(ax, x, point, style)
-                continue
-            look: dict[str, Any] = {"marker": style.marker, "color": style.colour}
-            artists += ax.plot([x], [y], zorder=4, ls="none", markerfacecolor="white", **look)
-            up = {"arrowstyle": "<-", "color": style.colour, "shrinkA": 0, "shrinkB": 3}
-            ax.annotate("", (x, y), (0, 17), shifted, "offset points", arrowprops=up)
-            ax.update_datalim([(0, 1.8 * y)], updatex=False)  # room for the arrow
-        for artist in artists:
-            artist.set_transform(shifted)  # only now, as the axes take their limits from data
-
-
 def breaks(values: Sequence[Any], runs: Sequence[ReportedRun], spec: FigureSpec) -> list[int]:
     """Find where a line against a setting would cross a value that has no result.
 
@@ -407,8 +368,6 @@ def breaks(values: Sequence[Any], runs: Sequence[ReportedRun], spec: FigureSpec)
     Returns:
         The indices of the points that are not joined to the one before.
     """
-    if spec.curve:
-        return []
     gaps = [run.value(spec.x) for run in runs if run.status != "finished"]
     if isinstance(values[0], str):  # a categorical axis also has its numbers as text
         gaps = [show(gap) for gap in gaps]
@@ -423,44 +382,6 @@ def targets(runs: Sequence[ReportedRun], spec: FigureSpec) -> list[float]:
     """Return the target values at which the runs stop, if they refer to the figure's metric."""
     stops = [run.spec.stop for run in runs]
     return sorted({stop.value for stop in stops if stop and stop.metric == spec.y})
-
-
-def scale_cost_axis(ax: Axes, spec: FigureSpec, look: StyleSpec, ends: Sequence[float]) -> None:
-    """Choose the scale and limits of the x axis for curves that end at the x values `ends`."""
-    cost = spec.x not in ("rounds", "epochs")
-    # If the methods' total costs differ a lot, a linear axis would squeeze the cheap ones.
-    log = cost and 0 < FAR * min(ends, default=0) < max(ends, default=0)
-    if look.xscale == "log" or (log and look.xscale is None):
-        ax.set_xscale("log", nonpositive="mask")
-        ax.xaxis.set_minor_locator(ticker.NullLocator())
-    elif spec.x != "rounds":
-        ax.xaxis.set_major_locator(ticker.MaxNLocator(4))
-    if cost:
-        unit = "B" if spec.x.startswith("bytes") else ""
-        ax.xaxis.set_major_formatter(ticker.EngFormatter(unit))
-
-
-def _scale_setting_axis(ax: Axes, spec: FigureSpec, values: Sequence[Any], titles: Titles) -> None:
-    """Label and scale the x axis of a setting with these values, ascending."""
-    ax.set_xlabel(setting(spec.x).label)
-    if values and isinstance(values[0], str):
-        ax.set_xticks(range(len(values)), [titles.of(spec.x, value) for value in values])
-        ax.margins(x=0.2)
-    numbers = [v for v in values if not isinstance(v, str)]
-    is_count = spec.x in ("nodes", "active")
-    # `frexp` gives the mantissa 0.5 exactly for powers of two.
-    powers_of_two = all(v > 0 and math.frexp(v)[0] == 0.5 for v in numbers)
-    spans_decade = len(numbers) > 1 and 0 < 10 * numbers[0] < numbers[-1]
-    if spec.x == "lr":
-        ax.set_xscale("log")
-    elif numbers and (is_count or spans_decade or (powers_of_two and len(numbers) > 1)):
-        ax.set_xscale("log", base=2 if is_count or powers_of_two else 10)
-        ax.margins(x=0.12)
-        fixed_ticks(ax.xaxis, numbers)
-        if not is_count:
-            ax.xaxis.set_major_formatter("{x:g}")
-        elif numbers[-1] >= 10_000:
-            ax.xaxis.set_major_formatter(ticker.EngFormatter(places=0, sep=""))
 
 
 def _csv(points: Sequence[Point]) -> bytes:
@@ -491,16 +412,8 @@ SPREADS = {
 }
 
 
-def _legend(results: Results, spec: FigureSpec, look: StyleSpec) -> tuple[list[Line2D], str]:
-    """Return the entries of the legend, and its title."""
-    lines = lines_of(results, spec)
-    handles = [Line2D([], [], label=name, **style.line) for name, (style, _) in lines.items()]
-    grey: dict[str, Any] = {"color": "#666666", "linestyle": "none"}
-    if spec.y in TO_TARGET and any(run.final.get("censored") for run in results.runs):
-        label = "open: not reached by all\nseeds, so it takes more"
-        handles.append(Line2D([], [], marker="o", markerfacecolor="white", label=label, **grey))
-    if spec.curve and targets(results.reported, spec):
-        handles.append(Line2D([], [], label="target", **TARGET))
+def legend_title(results: Results, look: StyleSpec) -> str:
+    """Say what the lines and their spread stand for."""
     seeds = max(Counter(run.seed_group for run in results.runs).values(), default=0)
     spread = f",\nand {SPREADS[look.spread]}" if look.spread in SPREADS else ""
-    return handles, f"mean of {seeds} seeds{spread}" if seeds > 1 else "one seed"
+    return f"mean of {seeds} seeds{spread}" if seeds > 1 else "one seed"

@@ -94,23 +94,23 @@ def _panel_values(
     runs: Sequence[ReportedRun], keys: Sequence[str], *, alphabetical: bool
 ) -> list[Values]:
     """Return the values of some settings for each row or column of panels; [()] for only one."""
-    deciding = [run for run in runs if not any(_ignores(run, key) for key in keys)] or runs
+    deciding = [run for run in runs if not any(ignores(run, key) for key in keys)] or runs
     combinations = in_order((values_of(run, keys) for run in deciding), alphabetical=alphabetical)
     return [values for values in combinations if None not in values] or [()]
 
 
-def _ignores(run: ReportedRun, key: str) -> bool:
+def ignores(run: ReportedRun, key: str) -> bool:
     """Tell whether a setting is the topology, and the run's algorithm has its own graph instead."""
     return is_part(key, GRAPH) and GRAPH in run.planned.roles.unused
 
 
 def runs_at(runs: Sequence[ReportedRun], at: dict[str, Any]) -> list[ReportedRun]:
     """Select the runs of a panel. A method with its own graph is a reference for all graphs."""
-    has_graphs = any(not _ignores(run, "topology") for run in runs)
+    has_graphs = any(not ignores(run, "topology") for run in runs)
     return [
         run
         for run in runs
-        if all(run.value(k) == v or (has_graphs and _ignores(run, k)) for k, v in at.items())
+        if all(run.value(k) == v or (has_graphs and ignores(run, k)) for k, v in at.items())
     ]
 
 

@@ -1,0 +1,136 @@
+"""Draws a `Chart` for papers, with matplotlib in seaborn's style."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+from matplotlib import ticker
+from matplotlib.axes import Axes
+from matplotlib.lines import Line2D
+from matplotlib.transforms import ScaledTranslation
+
+from teleport_bench.report.chart import Axis, Chart, Line, Panel, shown_points
+from teleport_bench.report.drawing import add_warning, panels, render
+from teleport_bench.report.style import Style
+from teleport_bench.suite.styles import StyleSpec
+
+GREY = "#666666"
+TARGET: dict[str, Any] = {"color": GREY, "linewidth": 0.8, "linestyle": ":"}
+BOUND = "open: not reached by all\nseeds, so it takes more"
+
+
+def draw_chart(name: str, chart: Chart, look: StyleSpec, note: str | None) -> dict[str, bytes]:
+    """Render a chart with some small print below it, and return its files by format."""
+    count = len(chart.panels)
+    options: dict[str, Any] = {"columns": chart.n_columns, "sharey": False}
+    with panels(name, count, look, **options) as (figure, grid, n_columns):
+        for i, (ax, panel) in enumerate(zip(grid, chart.panels, strict=True)):
+            draw_panel(ax, panel, chart)
+            is_last_column = i % n_columns == n_columns - 1
+            # Neighbours do not repeat the numbers of an axis that they share.
+            if i % n_columns and panel.y.group == chart.panels[i - 1].y.group:
+                ax.tick_params(axis="y", which="both", labelleft=False)
+                ax.yaxis.get_offset_text().set_visible(False)
+            below = chart.panels[i + n_columns :] if chart.n_columns else ()
+            if below and panel.x.group == below[0].x.group:
+                ax.tick_params(axis="x", which="both", labelbottom=False)
+                ax.xaxis.get_offset_text().set_visible(False)
+            # In a grid, only the top row has titles, and only the last column names the rows.
+            if look.titles and (i < n_columns or not chart.n_columns):
+                ax.set_title(panel.column_title)
+            if look.titles and panel.row_title and is_last_column:
+                ax.text(1.02, 0.5, panel.row_title, rotation=270, va="center")
+                ax.texts[-1].set(transform=ax.transAxes, parse_math=False)
+        return render(figure, note, look, _legend(chart), chart.legend_title)
+
+
+def draw_panel(ax: Axes, panel: Panel, chart: Chart) -> None:
+    """Draw one panel of a chart, without its titles."""
+    set_axis(ax, "x", panel.x)
+    set_axis(ax, "y", panel.y)
+    for i, line in enumerate(panel.lines):
+        style = chart.legend[line.name]
+        if chart.kind == "curves":
+            draw_curve(ax, line, style, panel.x)
+            continue
+        # Shift the lines sideways by a few points, so that no bar hides another.
+        step = min(2.5, 20 / len(panel.lines)) if chart.kind == "finals" else 0.0
+        _draw_points(ax, line, style, shift=(i - (len(panel.lines) - 1) / 2) * step)
+    for value in panel.targets:
+        ax.axhline(value, zorder=1, **TARGET)
+    if panel.notes:
+        add_warning(ax, panel.notes)
+
+
+def set_axis(ax: Axes, side: str, axis: Axis) -> None:
+    """Give the side "x" or "y" of a panel its label, scale, range and ticks."""
+    ax.set(**{f"{side}label": axis.label, f"{side}scale": "log" if axis.log else "linear"})
+    if axis.limits:
+        ax.set(**{f"{side}lim": axis.limits})
+    own = ax.xaxis if side == "x" else ax.yaxis
+    if axis.ticks is not None:
+        own.set_ticks([*axis.ticks], [*axis.ticks.values()], parse_math=False)
+    elif axis.numbers == "default":
+        return
+    elif not axis.log:
+        own.set_major_locator(ticker.MaxNLocator(4))
+    elif side == "y":  # which has room for more numbers
+        own.set_major_locator(ticker.LogLocator(subs=(1, 2, 5)))
+    elif axis.limits and axis.limits[1] < 100 * axis.limits[0]:  # maybe only one power of ten
+        is_narrow = axis.limits[1] < 10 * axis.limits[0]
+        own.set_major_locator(ticker.LogLocator(subs=(1, 2, 5) if is_narrow else (1, 3)))
+    own.set_minor_locator(ticker.NullLocator())
+    if axis.ticks is None and axis.numbers in ("si", "bytes"):
+        own.set_major_formatter(ticker.EngFormatter("B" if axis.numbers == "bytes" else ""))
+    elif axis.ticks is None:
+        own.set_major_formatter("{x:,.0f}" if axis.numbers == "whole" else "{x:g}")
+
+
+def draw_curve(ax: Axes, line: Line, style: Style, x_axis: Axis) -> None:
+    """Draw a line with a band for its spread."""
+    columns = np.array([line.x, line.y, line.low, line.high], float)
+    x, y, low, high = columns[:, shown_points(line, x_axis)]
+    ax.plot(x, y, markevery=0.2, markeredgewidth=0.75, **style.line)
+    if not np.array_equal(low, high):
+        ax.fill_between(x, low, high, color=style.colour, alpha=0.15, linewidth=0)
+
+
+def _draw_points(ax: Axes, line: Line, style: Style, shift: float) -> None:
+    """Draw joined points with bars for their spread, `shift` points to the right.
+
+    A lower bound is a hollow marker with an arrow up.
+    """
+    figure: Any = ax.figure
+    shifted = ax.transData + ScaledTranslation(shift / 72, 0, figure.dpi_scale_trans)
+    path = np.insert(np.array([line.x, line.y], float), [*line.breaks], math.nan, axis=1)
+    # Each point gets its marker together with its bar.
+    artists: list[Any] = ax.plot(*path, **style.line | {"marker": ""})
+    for x, y, low, high in zip(line.x, line.y, line.low, line.high, strict=True):
+        if low is not None and high is not None:
+            # The mean of equal values may be rounded to just beyond them.
+            spread = [[max(y - low, 0)], [max(high - y, 0)]]
+            artists += ax.errorbar([x], [y], spread, capsize=2, **style.marks).get_children()
+            continue
+        look: dict[str, Any] = {"marker": style.marker, "color": style.colour}
+        artists += ax.plot([x], [y], zorder=4, ls="none", markerfacecolor="white", **look)
+        up = {"arrowstyle": "<-", "color": style.colour, "shrinkA": 0, "shrinkB": 3}
+        ax.annotate("", (x, y), (0, 17), shifted, "offset points", arrowprops=up)
+    for artist in artists:
+        artist.set_transform(shifted)
+    for x, y, text in zip(line.x, line.y, line.texts, strict=False):
+        label = ax.annotate(text, (x, y), (0, 5), shifted, "offset points", ha="center")
+        label.set(fontsize="x-small", color=style.colour, parse_math=False, in_layout=False)
+
+
+def _legend(chart: Chart) -> Sequence[Line2D]:
+    """Return the entries of the legend."""
+    handles = [Line2D([], [], label=name, **style.line) for name, style in chart.legend.items()]
+    if any(None in line.low for panel in chart.panels for line in panel.lines):
+        hollow: dict[str, Any] = {"marker": "o", "markerfacecolor": "white", "linestyle": "none"}
+        handles.append(Line2D([], [], label=BOUND, color=GREY, **hollow))
+    if any(panel.targets for panel in chart.panels):
+        handles.append(Line2D([], [], label="target", **TARGET))
+    return handles

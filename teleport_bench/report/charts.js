@@ -1,0 +1,151 @@
+// Translates a chart, as chart.py describes it, into the traces and the layout of Plotly.
+"use strict";
+
+const SYMBOLS = {
+  o: "circle", s: "square", "^": "triangle-up", v: "triangle-down", "<": "triangle-left", ">": "triangle-right", D: "diamond",
+  d: "diamond-tall", P: "cross", X: "x", "*": "star", p: "pentagon", h: "hexagon", H: "hexagon2", 8: "octagon",
+};
+const ROOM = { left: 64, right: 14, top: 38, bottom: 52 }; // around a panel, in pixels
+const MIN_PANEL = 240, USUAL_PANEL = 310, MAX_PANEL = 640, LETTER = 6.6; // widths in pixels
+const LINE_WIDTH = 1.8;
+
+// Plotly reads tags and entities in all texts.
+const plain = (text) => text.replaceAll("&", "&amp;").replaceAll("<", "&lt;").replaceAll(">", "&gt;");
+// A text for Plotly, in lines of a width in pixels.
+function wrapped(text, width) {
+  const most = Math.max(8, Math.floor(width / LETTER));
+  const lines = text.match(new RegExp(`\\S.{0,${most - 1}}(?=\\s|$)|\\S{${most}}`, "gu")) ?? [];
+  return lines.map(plain).join("<br>");
+}
+function written(value) {
+  const isUsual = value === 0 || (Math.abs(value) >= 1e-3 && Math.abs(value) < 1e15);
+  return isUsual ? value.toLocaleString("en", { maximumFractionDigits: 10 }) : value.toExponential();
+}
+const dashesOf = (method) => method.dashes.map((length) => LINE_WIDTH * length);
+
+// The grid of panels within a width. It keeps the suite's columns, unless they would be too narrow.
+function gridOf({ panels, columns: wanted }, room) {
+  const most = Math.max(1, Math.floor(room / USUAL_PANEL)), count = Math.max(1, panels.length);
+  const columns = wanted && room / wanted >= MIN_PANEL ? wanted : Math.ceil(count / Math.ceil(count / most));
+  const cell = Math.min(room / columns, MAX_PANEL), rowHeight = Math.round(90 + 0.55 * cell);
+  return { columns, cell, rowHeight, width: cell * columns, height: rowHeight * Math.ceil(count / columns) };
+}
+
+// An axis that has some values, and a length in pixels.
+function axisLayout(axis, values, length, isUpright) {
+  const hasPrefixes = ["si", "bytes"].includes(axis.numbers);
+  const layout = {
+    title: { text: wrapped(axis.label, length + 50), standoff: 6, font: { size: 12 } }, type: axis.log ? "log" : "linear",
+    gridcolor: "#e4e4e4", zeroline: false, showline: true, mirror: true, linecolor: "#bbb", automargin: false,
+    exponentformat: hasPrefixes ? "SI" : "power", ticksuffix: axis.numbers === "bytes" ? "B" : "", nticks: Math.round(length / (isUpright ? 25 : 45)),
+  };
+  if (axis.log) {
+    // By default, Plotly writes only the first digit of the ticks between powers of ten.
+    const shown = axis.limits ?? values.filter((value) => value > 0);
+    const [low, high] = [shown.reduce((a, b) => Math.min(a, b), Infinity), shown.reduce((a, b) => Math.max(a, b), 0)];
+    layout.minorloglabels = "complete";
+    if (hasPrefixes) layout.tickformat = "~s"; else if (low >= 1e-4 && high < 1e6) layout.tickformat = ",~g";
+    if (high < 300 * low) layout.nticks = 3; // then it marks 1, 2 and 5, and not all digits
+  }
+  if (axis.limits) layout.range = axis.log ? axis.limits.map(Math.log10) : [...axis.limits];
+  if (axis.ticks) Object.assign(layout, { tickmode: "array", tickvals: axis.ticks.map(([at]) => at), ticktext: axis.ticks.map(([, text]) => plain(text)) });
+  return layout;
+}
+
+// What pointing at a point shows. Each value has its own x, since methods differ in their costs.
+function tooltip(line, i, method, panel, together) {
+  const [low, high] = [line.low[i], line.high[i]];
+  const spread = low === null ? " or more, not reached by all" : low === high ? "" : ` [${written(low)}, ${written(high)}]`;
+  const name = [method.label, line.texts?.[i]].filter(Boolean).join(", "), value = written(line.y[i]) + spread;
+  if (together) return `${plain(name)}: ${value}`;
+  const tick = panel.x.ticks?.find(([at]) => at === line.x[i]);
+  const place = panel.x.ticks?.length === 0 ? panel.x.label : `${panel.x.label}: ${tick?.[1] ?? written(line.x[i])}`;
+  return [name, value, place].map((text) => wrapped(text, 170)).join("<br>");
+}
+
+function tracesOf(line, method, panel, { isCurve, together }) {
+  const shown = line.x.map((_, i) => i).filter((i) => line.x[i] !== null && line.y[i] !== null && !(panel.x.log && line.x[i] <= 0));
+  const points = shown.flatMap((i) => (line.breaks?.includes(i) ? [null, i] : [i])); // a null interrupts the line
+  const each = (value) => points.map((i) => (i === null ? null : value(i)));
+  const symbol = SYMBOLS[method.marker] ?? "circle", every = isCurve ? Math.ceil(shown.length / 6) : 1;
+  const trace = {
+    type: "scatter", mode: "lines+markers", name: plain(method.label), legendgroup: method.label,
+    x: each((i) => line.x[i]), y: each((i) => line.y[i]),
+    line: { color: method.colour, width: LINE_WIDTH * (method.is_users ? 1.5 : 1), dash: dashesOf(method).map((length) => `${length}px`).join() || "solid" },
+    marker: {
+      color: method.colour, opacity: 1, line: { width: 0 }, symbol: each((i) => (line.low[i] === null ? `${symbol}-open` : symbol)),
+      size: points.map((_, n) => (method.marker && n % every === 0 ? 7 : 0)),
+    },
+    hoverinfo: "text", hovertext: each((i) => tooltip(line, i, method, panel, together)),
+  };
+  if (line.texts?.length) Object.assign(trace, { mode: "lines+markers+text", text: each((i) => plain(line.texts[i])), textposition: "top center", textfont: { size: 10, color: method.colour }, cliponaxis: false });
+  if (shown.every((i) => line.low[i] === line.high[i])) return [trace];
+  if (!isCurve) {
+    const distance = (ends) => each((i) => Math.abs((ends[i] ?? line.y[i]) - line.y[i]));
+    return [{ ...trace, error_y: { array: distance(line.high), arrayminus: distance(line.low), color: method.colour, thickness: 1, width: 3 } }];
+  }
+  const around = (there, back) => [...shown.map((i) => there[i]), ...shown.map((i) => back[i]).reverse()];
+  const band = { type: "scatter", mode: "none", x: around(line.x, line.x), y: around(line.low, line.high), fill: "toself", fillcolor: `${method.colour}26`, hoverinfo: "skip" };
+  return [band, trace];
+}
+
+// The arguments of Plotly for a chart, within a width in pixels.
+function plotOf(chart, room) {
+  const { columns, cell, rowHeight, width, height } = gridOf(chart, room);
+  const inner = { width: cell - ROOM.left - ROOM.right, height: rowHeight - ROOM.top - ROOM.bottom };
+  // One box lists all methods only if their points stand at the same x, and if it has room.
+  const hasCommonX = ({ lines }) => lines.every((line) => String(line.x) === String(lines[0].x)) && lines.length <= 8;
+  const together = width >= 600 && chart.panels.every(hasCommonX);
+  const data = [];
+  const layout = {
+    width, height, margin: { l: 0, r: 0, t: 0, b: 0, autoexpand: false }, font: { family: "system-ui, sans-serif", size: 12, color: "#333" },
+    showlegend: false, annotations: [], shapes: [], hovermode: together ? "x unified" : "closest", hoverdistance: 30,
+    hoverlabel: { bgcolor: "#fff", font: { color: "#222", size: 12 }, align: "left" },
+    dragmode: matchMedia("(pointer: coarse)").matches ? false : "zoom", // a finger scrolls the page
+  };
+  const inLegend = new Set();
+  chart.panels.forEach((panel, n) => {
+    const id = (side, index = n) => side + (index ? index + 1 : "");
+    const left = (n % columns) * cell + ROOM.left, top = Math.floor(n / columns) * rowHeight + ROOM.top;
+    const domains = { x: [left / width, (left + inner.width) / width], y: [1 - (top + inner.height) / height, 1 - top / height] };
+    for (const [side, other, length] of [["x", "y", inner.width], ["y", "x", inner.height]]) {
+      const values = chart.panels.filter((each) => each[side].group === panel[side].group).flatMap(({ lines }) => lines.flatMap((line) => line[side]));
+      const axis = { ...axisLayout(panel[side], values, length, side === "y"), domain: domains[side], anchor: id(other) };
+      if (panel[side].group !== n) axis.matches = id(side, panel[side].group);
+      layout[id(`${side}axis`)] = axis;
+    }
+    Object.assign(layout[id("xaxis")], { spikethickness: 1, spikecolor: "#888", hoverformat: ",~r" });
+    const onAxes = { xaxis: id("x"), yaxis: id("y") };
+    data.push({ type: "scatter", x: [], y: [], showlegend: false, ...onAxes }); // or Plotly leaves out an empty panel
+    for (const line of panel.lines) {
+      for (const trace of tracesOf(line, chart.methods[line.method], panel, { isCurve: chart.kind === "curves", together })) {
+        data.push({ ...trace, ...onAxes, legendrank: line.method, showlegend: Boolean(trace.name) && !inLegend.has(line.method) });
+      }
+      inLegend.add(line.method);
+    }
+    const inPanel = { xref: `${id("x")} domain`, yref: `${id("y")} domain`, showarrow: false, yanchor: "bottom" };
+    if (panel.title) layout.annotations.push({ ...inPanel, x: 0.5, y: 1, xanchor: "center", text: wrapped(panel.title, inner.width + 2 * ROOM.right) });
+    if (panel.notes.length) {
+      const text = panel.notes.map((note) => wrapped(note, 1.15 * inner.width)).join("<br>");
+      layout.annotations.push({ ...inPanel, x: 0, y: 0, xanchor: "left", align: "left", font: { size: 10, color: "#a00000" }, text });
+    }
+    for (const y of panel.targets) {
+      layout.shapes.push({ type: "line", xref: inPanel.xref, yref: id("y"), x0: 0, x1: 1, y0: y, y1: y, line: { color: "#666", width: 1, dash: "dot" } });
+    }
+  });
+  // Without the bar of buttons, none of which may upload a chart.
+  return { data, layout, config: { displayModeBar: false, showSendToCloud: false, showTips: false, doubleClick: "reset+autosize", showAxisDragHandles: false } };
+}
+
+// The content of an "svg" or "png" file with what a plot shows, zoom included, and with a legend.
+async function imageOf(plot, format) {
+  const { width, height } = plot.layout, names = plot.data.filter((trace) => trace.showlegend).map((trace) => trace.name);
+  const beside = 60 + LETTER * 1.1 * Math.max(0, ...names.map((name) => name.length)), below = Math.max(0, 20 * names.length + ROOM.top - height);
+  const layout = {
+    ...structuredClone(plot.layout), showlegend: true, margin: { ...plot.layout.margin, r: beside, b: below },
+    legend: { x: 1, xanchor: "left", y: 1 - ROOM.top / height, yanchor: "top", tracegroupgap: 0, maxheight: height + below },
+  };
+  const size = { width: width + beside, height: height + below, scale: format === "png" ? 2 : 1 };
+  const image = await Plotly.toImage({ data: plot.data, layout }, { format, imageDataOnly: true, ...size });
+  return format === "svg" ? image : bytesOf(image);
+}

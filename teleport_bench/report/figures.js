@@ -1,0 +1,210 @@
+// The figures of a suite and its explorer: controls and a legend, above a chart that follows them.
+"use strict";
+
+// Controls, legend and plot of one figure. The address has its choices as NAME.KEY.
+class View {
+  // `describe` returns the chart for the present choices, with all of its methods.
+  constructor(figure, name, describe) {
+    Object.assign(this, { figure, name, describe, updates: [] });
+    this.controls = element("div", { class: "controls" });
+    this.legend = element("div", { class: "legend", role: "group", "aria-label": "Methods shown" });
+    this.plot = element("div", { class: "plot", role: "img" });
+    figure.querySelector("img")?.remove();
+    figure.prepend(this.controls, this.legend, this.plot);
+    figure.hidden = false;
+    for (const link of figure.querySelectorAll("[data-form=svg], [data-form=png]")) link.addEventListener("click", (event) => this.save(event));
+  }
+
+  chosen(key) {
+    return state.get(`${this.name}.${key}`);
+  }
+
+  choose(choices) {
+    remember(this.figure.id, Object.fromEntries(Object.entries(choices).map(([key, value]) => [`${this.name}.${key}`, value])));
+    this.show();
+  }
+
+  // Add a menu of [value, text], and return a function that tells its value. It resets other keys.
+  addMenu(key, label, options, initial, resets = []) {
+    const value = () => (options.some(([each]) => each === this.chosen(key)) ? this.chosen(key) : initial);
+    const change = () => this.choose({ ...Object.fromEntries(resets.map((other) => [other, null])), [key]: menu.value === initial ? null : menu.value });
+    const menu = element("select", { name: key, change }, ...options.map(([each, text]) => element("option", { value: each }, text)));
+    if (options.length > 1) this.controls.append(element("label", {}, `${label} `, menu));
+    this.updates.push(() => (menu.value = value()));
+    return value;
+  }
+
+  // Add a checkbox. `read` gives its state in a chart, or null if it cannot be switched.
+  addSwitch(key, label, read) {
+    const change = () => this.choose({ [key]: this.chosen(key) === null ? box.checked : null });
+    const box = element("input", { type: "checkbox", name: key, change });
+    this.controls.append(element("label", {}, box, ` ${label}`));
+    this.updates.push((chart) => Object.assign(box, { checked: Boolean(read(chart)), disabled: read(chart) === null }));
+  }
+
+  addScales() {
+    for (const side of ["x", "y"]) {
+      this.addSwitch(`log${side}`, `${side} logarithmic`, (chart) => (canBeLog(chart, side) || chart.panels[0]?.[side].log ? chart.panels[0][side].log : null));
+    }
+  }
+
+  hidden() {
+    return (this.chosen("off") ?? "").split(",").filter(Boolean).map(Number);
+  }
+
+  // The chart with the reader's scales and methods. If any differ, its ranges fit what is shown.
+  withChoices(chart) {
+    const off = this.hidden(), log = {};
+    for (const side of ["x", "y"]) log[side] = this.chosen(`log${side}`) === null ? null : this.chosen(`log${side}`) === "true" && canBeLog(chart, side);
+    const axisOf = (panel, side) => {
+      const axis = { ...panel[side], log: log[side] ?? panel[side].log }, isRescaled = axis.log !== panel[side].log;
+      const isKept = axis.is_cropped ? this.chosen("whole") !== "true" && !(axis.log && axis.limits[0] <= 0) : axis.ticks ? !isRescaled : !this.isChanged();
+      return { ...axis, limits: isKept ? axis.limits : null };
+    };
+    const panels = chart.panels.map((panel) => ({ ...panel, x: axisOf(panel, "x"), y: axisOf(panel, "y"), lines: panel.lines.filter((line) => !off.includes(line.method)) }));
+    return { ...chart, panels };
+  }
+
+  isChanged() {
+    return ["x", "logx", "logy", "off", "whole"].some((key) => this.chosen(key) !== null);
+  }
+
+  // Bring controls and legend up to date, and make room for the plot.
+  prepare() {
+    const whole = this.describe();
+    this.chart = this.withChoices(whole);
+    for (const update of this.updates) update(this.chart);
+    this.showLegend(whole);
+    this.plot.style.height = `${gridOf(this.chart, this.figure.clientWidth).height}px`;
+    this.plot.setAttribute("aria-label", `${this.chart.panels[0].y.label} against ${this.chart.panels[0].x.label}`);
+  }
+
+  async show() {
+    const shown = JSON.stringify([this.figure.clientWidth, [...state].filter(([key]) => key.startsWith(`${this.name}.`))]);
+    if (shown === this.shown) return;
+    this.shown = shown;
+    this.prepare();
+    await Plotly.react(this.plot, plotOf(this.chart, this.figure.clientWidth));
+  }
+
+  showLegend({ methods, panels, legend_title: title }) {
+    const present = new Set(panels.flatMap((panel) => panel.lines.map((line) => line.method)));
+    const hide = (indices) => this.choose({ off: indices.sort((a, b) => a - b).join() || null });
+    const others = (index) => methods.map((_, i) => i).filter((i) => i !== index);
+    // The buttons are only made once, so that they keep the keyboard's focus.
+    this.buttons ??= methods.map((method, index) => {
+      const key = element("svg", { width: 34, height: 12, "aria-hidden": "true" },
+        element("path", { d: "M0 6H34", stroke: method.colour, "stroke-width": LINE_WIDTH, "stroke-dasharray": dashesOf(method).join(" ") }),
+        element("path", { d: method.outline, transform: "translate(17 6) scale(8)", fill: method.colour }));
+      const toggled = () => (this.hidden().includes(index) ? this.hidden().filter((i) => i !== index) : [...this.hidden(), index]);
+      return element("button", {
+        type: "button", title: "Click: hide or show. With Shift, or double click: show only this one.",
+        click: (event) => hide(event.shiftKey ? others(index) : toggled()), dblclick: () => hide(others(index)),
+      }, key, method.label);
+    });
+    if (!this.legend.children.length) this.legend.append(...this.buttons, element("span", { class: "note" }, title));
+    this.buttons.forEach((button, index) => {
+      button.hidden = !present.has(index);
+      button.setAttribute("aria-pressed", !this.hidden().includes(index));
+    });
+  }
+
+  // Save what is shown. While that is the suite's figure, the link gives its file for papers.
+  async save(event) {
+    const { layout } = this.plot, { layout: initial } = plotOf(this.chart, this.figure.clientWidth);
+    const isZoomed = Object.keys(initial).some((key) => initial[key].range && String(initial[key].range) !== String(layout[key].range));
+    if (event.currentTarget.href && !this.isChanged() && !isZoomed) return;
+    event.preventDefault();
+    const { form } = event.currentTarget.dataset;
+    save(`${this.name}.${form}`, await imageOf(this.plot, form));
+  }
+}
+
+// Whether an axis can be logarithmic: it has numbers above 0, and none below.
+function canBeLog({ kind, panels }, side) {
+  const values = panels.flatMap((panel) => panel.lines.flatMap((line) => line[side]));
+  const mayLoseZero = kind === "curves" || side === "y";
+  return values.some((value) => value > 0) && !values.some((value) => value < 0 || (value === 0 && !mayLoseZero));
+}
+
+const labelsOf = (axes) => Object.entries(axes).map(([name, axis]) => [name, axis.label]);
+
+// Put the lines of a panel on another x axis. Those whose costs are unknown there get a note.
+function onAxis(panel, name, axis, methods) {
+  const lacking = panel.lines.filter((line) => !line.other_x[name]?.some((x) => x !== null));
+  return {
+    ...panel, x: axis,
+    lines: panel.lines.filter((line) => !lacking.includes(line)).map((line) => ({ ...line, x: line.other_x[name] })),
+    notes: [...panel.notes, ...lacking.map((line) => `${methods[line.method].label}: not known on this axis`)],
+  };
+}
+
+function makeFigure(name, chart) {
+  const view = new View(document.getElementById(name), name, () => {
+    if (x() === chart.x) return chart;
+    return { ...chart, panels: chart.panels.map((panel, group) => onAxis(panel, x(), { ...chart.axes[x()], group }, chart.methods)) };
+  });
+  const x = view.addMenu("x", "x axis", labelsOf(chart.axes), chart.x, ["logx"]);
+  view.addScales();
+  if (chart.panels.some((panel) => panel.x.is_cropped || panel.y.is_cropped)) view.addSwitch("whole", "all values", () => view.chosen("whole") === "true");
+  return view;
+}
+
+const EACH = "*"; // the choice of a panel for each value of a setting
+const MAX_PANELS = 36;
+
+function makeExplorer(name, explorer) {
+  const { curves, settings, metrics, axes, methods } = explorer;
+  const curvesAt = (values) => curves.filter(({ at }) => at.every((value, i) => value === null || value === values[i]));
+  function panelAt(values, n) {
+    const found = curvesAt(values), y = metric();
+    const lines = found.filter((curve) => curve.lines[y]).map(({ method, places, lines }) => ({ ...lines[y], method, other_x: places[lines[y].places] }));
+    const lacking = found.filter((curve) => !curve.lines[y] && !curve.notes.length).map((curve) => `${methods[curve.method].label}: no values of this metric`);
+    const notes = found.length ? [...found.flatMap((curve) => curve.notes), ...lacking] : ["The suite has no runs with these settings."];
+    const title = values.map((value, i) => settings[i].phrases[value]).join(", ");
+    return onAxis({ title, y: { ...metrics[y], group: n }, lines, notes, targets: [] }, x(), { ...axes[x()], group: n }, methods);
+  }
+  const view = new View(document.getElementById("explorer."), name, () => {
+    let places = [[]];
+    settings.forEach(({ titles }, i) => {
+      const values = choices[i]() === EACH ? [...titles.keys()] : [titles.indexOf(choices[i]())];
+      places = places.flatMap((place) => values.map((value) => [...place, value]));
+    });
+    const filled = places.filter((place) => curvesAt(place).length);
+    const panels = (filled.length ? filled : places.slice(0, 1)).slice(0, MAX_PANELS).map(panelAt);
+    if (filled.length > MAX_PANELS) panels.at(-1).notes.push(`${filled.length - MAX_PANELS} more panels are not shown.`);
+    const chart = { ...explorer, kind: "curves", panels, columns: 0 };
+    if (!canBeLog(chart, "y")) for (const panel of panels) panel.y.log = false;
+    return chart;
+  });
+  const metric = view.addMenu("y", "metric", labelsOf(metrics), Object.keys(metrics)[0], ["logy"]);
+  const x = view.addMenu("x", "x axis", labelsOf(axes), "rounds", ["logx"]);
+  // It begins with the settings at which most methods have run.
+  const candidates = [...new Set(curves.map(({ at }) => at.map((value) => value ?? 0).join()))].map((text) => text.split(",").map(Number));
+  const counts = candidates.map((values) => curvesAt(values).length), initial = candidates[counts.indexOf(Math.max(...counts))];
+  const choices = settings.map(({ key, label, titles }, i) =>
+    view.addMenu(key, label, [...titles.map((title) => [title, title]), ...(titles.length > 1 ? [[EACH, "each, side by side"]] : [])], titles[initial[i]]));
+  view.addScales();
+  return view;
+}
+
+// Resolves when all charts are drawn, for whoever drives the browser.
+window.ready = (async () => {
+  if (!document.getElementById("plotly.")) return goToAnchor();
+  const [{ charts, explorer }, plotly] = await Promise.all([unpack("data").then(JSON.parse), unpack("plotly")]);
+  document.head.append(element("script", {}, plotly));
+  const drawable = Object.entries(charts).filter(([, chart]) => chart.panels.some((panel) => panel.lines.length));
+  const all = [...drawable.map(([name, chart]) => makeFigure(name, chart)), ...(explorer ? [makeExplorer("explorer" in charts ? "explorer~" : "explorer", explorer)] : [])];
+  for (const view of all) {
+    view.prepare();
+    views.push(() => view.show());
+  }
+  goToAnchor();
+  // The nearest first, and with pauses in which the page can answer the reader.
+  const distance = (view) => Math.abs(view.figure.getBoundingClientRect().top);
+  for (const view of all.sort((a, b) => distance(a) - distance(b))) {
+    await view.show();
+    await new Promise((resume) => setTimeout(resume));
+  }
+  addEventListener("resize", () => all.forEach((view) => view.show()));
+})();

@@ -1,0 +1,125 @@
+"""Collects all curves of a suite, among which the reader of its page chooses."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from teleport_bench.core.metrics import AXIS_LABELS, METRICS, NOT_EVALUATED
+from teleport_bench.report.chart import Axis, Line
+from teleport_bench.report.items import figures
+from teleport_bench.report.items.panels import ignores, lines_of
+from teleport_bench.report.layout import Titles, in_order, unnamed_axes, with_written_lengths
+from teleport_bench.report.results import ReportedRun, Results, grouped
+from teleport_bench.report.style import Style
+from teleport_bench.report.table import heading_of
+from teleport_bench.suite.effects import condition_of
+from teleport_bench.suite.items import FigureSpec
+from teleport_bench.suite.roles import GRAPH, overlaps
+from teleport_bench.suite.settings import RECORDED
+
+IN_PERCENT = ("test_accuracy", "validation_accuracy")  # how the names of such metrics begin
+
+
+class Setting(NamedTuple):
+    """A setting that the suite sweeps."""
+
+    label: str
+    titles: Sequence[str]
+    """The titles of its values, in their order."""
+    phrases: Sequence[str]
+    """The same for the title of a panel, such as "n = 8"."""
+
+
+class Curves(NamedTuple):
+    """The curves of one method at one value of each setting."""
+
+    method: str
+    at: Sequence[int | None]
+    """The index of its value of each setting; None if it stands beside all values."""
+    lines: Mapping[str, Line]
+    """Its line in each metric; none unless all of its seeds have finished."""
+    notes: Sequence[str]
+    """Why it has no lines."""
+
+
+class Explorer(NamedTuple):
+    """All curves of a suite."""
+
+    curves: Sequence[Curves]
+    settings: Mapping[str, Setting]
+    metrics: Mapping[str, Axis]
+    """The y axis of each metric, beginning with the one that is shown first."""
+    axes: Mapping[str, Axis]
+    legend: Mapping[str, Style]
+    legend_title: str
+
+
+def explorer_of(results: Results) -> Explorer | None:
+    """Collect the curves of a suite; None if no run has enough evaluations to form one."""
+    lengths = (len(run.curves.get("rounds", ())) for run in results.runs if run.final)
+    specs = {name: _figure_of(name) for name in _metrics(results)}
+    if max(lengths, default=0) < figures.MIN_CURVE or not specs:
+        return None
+    first = next(iter(specs.values()))
+    look = results.suite.style()
+    view = with_written_lengths(results.view(first, [*AXIS_LABELS]))
+    values = {key: _values(view.reported, key) for key in unnamed_axes(view.runs)}
+    keys = [key for key in values if values[key]]
+    curves = []
+    for runs in grouped(view.reported, lambda run: run.seed_group).values():
+        label = runs[0].label
+        points = {name: figures.points(runs, spec, look.spread) for name, spec in specs.items()}
+        lines = {name: figures.curve_of(label, of, "rounds") for name, of in points.items() if of}
+        own = [(values[key], _value(runs[0], key)) for key in keys]
+        at = [known.index(value) if value in known else None for known, value in own]
+        curves.append(Curves(label, at, lines, [] if lines else figures.explain_gaps(runs, first)))
+
+    titles = Titles(view.runs)
+    settings = {
+        key: Setting(
+            heading_of(key, values[key]),
+            [titles.of(key, value) for value in values[key]],
+            [titles.phrase(key, value) for value in values[key]],
+        )
+        for key in keys
+    }
+    metrics = {
+        name: Axis(spec.label_of_y, METRICS[name].log)
+        for name, spec in specs.items()
+        if any(name in each.lines for each in curves)
+    }
+    if not metrics:
+        return None
+    axes = figures.cost_axes(view, [[line for each in curves for line in each.lines.values()]], {})
+    legend = {name: style for name, (style, _) in lines_of(view, first).items()}
+    return Explorer(curves, settings, metrics, axes, legend, figures.legend_title(view, look))
+
+
+def _metrics(results: Results) -> list[str]:
+    """List the metrics that records have curves of, beginning with those that the suite shows."""
+    recorded = {name for run in results.runs for name in run.curves}
+    named = [name for item in results.suite.spec.items for _, name in item.named("metric")]
+    return [
+        name
+        for name in dict.fromkeys([*named, *sorted(recorded)])
+        if name in recorded and name in METRICS and name not in (*AXIS_LABELS, *NOT_EVALUATED)
+    ]
+
+
+def _figure_of(metric: str) -> FigureSpec:
+    return FigureSpec(name="explorer", y=metric, scale=100 if metric.startswith(IN_PERCENT) else 1)
+
+
+def _values(runs: Sequence[ReportedRun], key: str) -> list[Any]:
+    """List the values of a setting, in the order of the panels of a figure."""
+    ordered = in_order((_value(run, key),) for run in runs)
+    return [value for (value,) in ordered if value is not None]
+
+
+def _value(run: ReportedRun, key: str) -> Any:
+    """Return a run's value of a setting; None if it is compared with the runs of all values."""
+    is_shared = overlaps(key, [GRAPH]) or condition_of(RECORDED.get(key, key))
+    if ignores(run, key) or not (is_shared or run.planned.varies(key)):
+        return None
+    return run.value(key)
