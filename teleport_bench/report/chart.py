@@ -74,7 +74,8 @@ class Chart:
 
     kind: Literal["curves", "finals", "points"]
     """Curves have a band for the spread, and the others a bar at each point. Finals stand at the
-    values of a setting, so figures for papers shift their lines apart a little."""
+    values of a setting, so figures for papers shift their lines apart a little. No line joins
+    points."""
     panels: Sequence[Panel]
     """Its panels, row by row."""
     legend: Mapping[str, Style]
@@ -87,6 +88,8 @@ class Chart:
     """The name of its x axis, if it has `other_axes`."""
     other_axes: Mapping[str, Axis] = field(default_factory=dict)
     """The x axes among which a reader of the page can choose, by name, including its own."""
+    frontier: int = 0
+    """1 or -1 if steps join the highest or lowest points for their x, and otherwise 0."""
 
 
 def limits_of(
@@ -103,6 +106,22 @@ def limits_of(
     if log:
         return 10 ** max(low - room, -MAX_EXPONENT), 10 ** min(high + room, MAX_EXPONENT)
     return low - room, high + room
+
+
+def frontier_of(panel: Panel, sign: int) -> list[tuple[float, float]]:
+    """Return the corners of the steps through the points that no other beats at its x or before.
+
+    Higher points are better if `sign` is 1, and lower ones if it is -1. With 0 there are no steps.
+    """
+    points = [(line.x[i], line.y[i]) for line in panel.lines for i in shown_points(line, panel.x)]
+    if not (sign and points):
+        return []
+    points.sort(key=lambda point: (point[0], -sign * point[1]))
+    corners = points[:1]
+    for x, y in points:
+        if sign * y > sign * corners[-1][1]:
+            corners += [(x, corners[-1][1]), (x, y)]
+    return [*corners, (points[-1][0], corners[-1][1])]
 
 
 def shown_points(line: Line, x_axis: Axis) -> list[int]:

@@ -12,13 +12,18 @@ from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 from matplotlib.transforms import ScaledTranslation
 
-from teleport_bench.report.chart import Axis, Chart, Line, Panel, shown_points
+from teleport_bench.report.chart import Axis, Chart, Line, Panel, frontier_of, shown_points
 from teleport_bench.report.drawing import add_warning, panels, render
+from teleport_bench.report.point_labels import label_points
 from teleport_bench.report.style import Style
 from teleport_bench.suite.styles import StyleSpec
 
 GREY = "#666666"
 TARGET: dict[str, Any] = {"color": GREY, "linewidth": 0.8, "linestyle": ":"}
+FRONTIER: dict[str, Any] = {"color": GREY, "linewidth": 0.8}
+LABELLED: dict[str, Any] = {"markersize": 7, "markeredgewidth": 0.6, "elinewidth": 0.8}
+"""The look of labelled points, whose methods no line tells apart."""
+WITH_LABELS = (4.4, 3.2)  # inches of a panel whose points have labels
 BOUND = "open: not reached by all\nseeds, so it takes more"
 
 
@@ -26,6 +31,8 @@ def draw_chart(name: str, chart: Chart, look: StyleSpec, note: str | None) -> di
     """Render a chart with some small print below it, and return its files by format."""
     count = len(chart.panels)
     options: dict[str, Any] = {"columns": chart.n_columns, "sharey": False}
+    if chart.frontier:
+        options["panel"] = WITH_LABELS
     with panels(name, count, look, **options) as (figure, grid, n_columns):
         for i, (ax, panel) in enumerate(zip(grid, chart.panels, strict=True)):
             draw_panel(ax, panel, chart)
@@ -44,7 +51,13 @@ def draw_chart(name: str, chart: Chart, look: StyleSpec, note: str | None) -> di
             if look.titles and panel.row_title and is_last_column:
                 ax.text(1.02, 0.5, panel.row_title, rotation=270, va="center")
                 ax.texts[-1].set(transform=ax.transAxes, parse_math=False)
-        return render(figure, note, look, _legend(chart), chart.legend_title)
+
+        def add_labels() -> None:
+            for ax, panel in zip(grid, chart.panels, strict=True):
+                if any(line.texts for line in panel.lines):
+                    label_points(ax, panel, chart.legend, frontier_of(panel, chart.frontier))
+
+        return render(figure, note, look, _legend(chart), chart.legend_title, add_labels)
 
 
 def draw_panel(ax: Axes, panel: Panel, chart: Chart) -> None:
@@ -59,6 +72,12 @@ def draw_panel(ax: Axes, panel: Panel, chart: Chart) -> None:
         # Shift the lines sideways by a few points, so that no bar hides another.
         step = min(2.5, 20 / len(panel.lines)) if chart.kind == "finals" else 0.0
         _draw_points(ax, line, style, shift=(i - (len(panel.lines) - 1) / 2) * step)
+    if corners := frontier_of(panel, chart.frontier):
+        ax.plot(*zip(*corners, strict=True), zorder=1, **FRONTIER)
+    if chart.kind == "points" and panel.x.log and panel.x.limits:
+        low, high = panel.x.limits
+        if high < low * (100 if chart.panels[1:] else 1000):  # it has few powers of ten
+            ax.xaxis.set_major_locator(ticker.LogLocator(subs=(1, 3)))
     for value in panel.targets:
         ax.axhline(value, zorder=1, **TARGET)
     if panel.notes:
@@ -112,7 +131,8 @@ def _draw_points(ax: Axes, line: Line, style: Style, shift: float) -> None:
         if low is not None and high is not None:
             # The mean of equal values may be rounded to just beyond them.
             spread = [[max(y - low, 0)], [max(high - y, 0)]]
-            artists += ax.errorbar([x], [y], spread, capsize=2, **style.marks).get_children()
+            marks = style.marks | (LABELLED if line.texts else {})
+            artists += ax.errorbar([x], [y], spread, capsize=2, **marks).get_children()
             continue
         look: dict[str, Any] = {"marker": style.marker, "color": style.colour}
         artists += ax.plot([x], [y], zorder=4, ls="none", markerfacecolor="white", **look)
@@ -120,14 +140,18 @@ def _draw_points(ax: Axes, line: Line, style: Style, shift: float) -> None:
         ax.annotate("", (x, y), (0, 17), shifted, "offset points", arrowprops=up)
     for artist in artists:
         artist.set_transform(shifted)
-    for x, y, text in zip(line.x, line.y, line.texts, strict=False):
-        label = ax.annotate(text, (x, y), (0, 5), shifted, "offset points", ha="center")
-        label.set(fontsize="x-small", color=style.colour, parse_math=False, in_layout=False)
 
 
 def _legend(chart: Chart) -> Sequence[Line2D]:
     """Return the entries of the legend."""
-    handles = [Line2D([], [], label=name, **style.line) for name, style in chart.legend.items()]
+    handles = [
+        Line2D(
+            [], [], label=name, **style.marks | {"markersize": 7} if chart.frontier else style.line
+        )
+        for name, style in chart.legend.items()
+    ]
+    if chart.frontier:
+        handles.append(Line2D([], [], label="best for the cost", **FRONTIER))
     if any(None in line.low for panel in chart.panels for line in panel.lines):
         hollow: dict[str, Any] = {"marker": "o", "markerfacecolor": "white", "linestyle": "none"}
         handles.append(Line2D([], [], label=BOUND, color=GREY, **hollow))

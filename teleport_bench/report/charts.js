@@ -7,7 +7,8 @@ const SYMBOLS = {
 };
 const ROOM = { left: 64, right: 14, top: 38, bottom: 52 }; // around a panel, in pixels
 const MIN_PANEL = 240, USUAL_PANEL = 310, MAX_PANEL = 640, LETTER = 6.6; // widths in pixels
-const LINE_WIDTH = 1.8;
+const LABELLED_HEIGHT = 440; // of a panel whose points have labels, in pixels
+const LINE_WIDTH = 1.8, FONT = "system-ui, sans-serif";
 
 // Plotly reads tags and entities in all texts.
 const plain = (text) => text.replaceAll("&", "&amp;").replaceAll("<", "&lt;").replaceAll(">", "&gt;");
@@ -24,10 +25,10 @@ function written(value) {
 const dashesOf = (method) => method.dashes.map((length) => LINE_WIDTH * length);
 
 // The grid of panels within a width. It keeps the suite's columns, unless they would be too narrow.
-function gridOf({ panels, columns: wanted }, room) {
+function gridOf({ panels, columns: wanted, frontier }, room) {
   const most = Math.max(1, Math.floor(room / USUAL_PANEL)), count = Math.max(1, panels.length);
   const columns = wanted && room / wanted >= MIN_PANEL ? wanted : Math.ceil(count / Math.ceil(count / most));
-  const cell = Math.min(room / columns, MAX_PANEL), rowHeight = Math.round(90 + 0.55 * cell);
+  const cell = Math.min(room / columns, MAX_PANEL), rowHeight = Math.round(frontier ? LABELLED_HEIGHT : 90 + 0.55 * cell);
   return { columns, cell, rowHeight, width: cell * columns, height: rowHeight * Math.ceil(count / columns) };
 }
 
@@ -78,7 +79,7 @@ function tracesOf(line, method, panel, { isCurve, together }) {
     },
     hoverinfo: "text", hovertext: each((i) => tooltip(line, i, method, panel, together)),
   };
-  if (line.texts?.length) Object.assign(trace, { mode: "lines+markers+text", text: each((i) => plain(line.texts[i])), textposition: "top center", textfont: { size: 10, color: method.colour }, cliponaxis: false });
+  if (line.texts?.length) Object.assign(trace, { mode: "markers", marker: { ...trace.marker, size: 9 } });
   if (shown.every((i) => line.low[i] === line.high[i])) return [trace];
   if (!isCurve) {
     const distance = (ends) => each((i) => Math.abs((ends[i] ?? line.y[i]) - line.y[i]));
@@ -95,10 +96,10 @@ function plotOf(chart, room) {
   const inner = { width: cell - ROOM.left - ROOM.right, height: rowHeight - ROOM.top - ROOM.bottom };
   // One box lists all methods only if their points stand at the same x, and if it has room.
   const hasCommonX = ({ lines }) => lines.every((line) => String(line.x) === String(lines[0].x)) && lines.length <= 8;
-  const together = width >= 600 && chart.panels.every(hasCommonX);
+  const together = width >= 600 && !chart.frontier && chart.panels.every(hasCommonX);
   const data = [];
   const layout = {
-    width, height, margin: { l: 0, r: 0, t: 0, b: 0, autoexpand: false }, font: { family: "system-ui, sans-serif", size: 12, color: "#333" },
+    width, height, margin: { l: 0, r: 0, t: 0, b: 0, autoexpand: false }, font: { family: FONT, size: 12, color: "#333" },
     showlegend: false, annotations: [], shapes: [], hovermode: together ? "x unified" : "closest", hoverdistance: 30,
     hoverlabel: { bgcolor: "#fff", font: { color: "#222", size: 12 }, align: "left" },
     dragmode: matchMedia("(pointer: coarse)").matches ? false : "zoom", // a finger scrolls the page
@@ -109,14 +110,22 @@ function plotOf(chart, room) {
     const left = (n % columns) * cell + ROOM.left, top = Math.floor(n / columns) * rowHeight + ROOM.top;
     const domains = { x: [left / width, (left + inner.width) / width], y: [1 - (top + inner.height) / height, 1 - top / height] };
     for (const [side, other, length] of [["x", "y", inner.width], ["y", "x", inner.height]]) {
-      const values = chart.panels.filter((each) => each[side].group === panel[side].group).flatMap(({ lines }) => lines.flatMap((line) => line[side]));
+      const sharing = chart.panels.filter((each) => each[side].group === panel[side].group);
+      const values = sharing.flatMap(({ lines }) => lines.flatMap((line) => line[side]));
       const axis = { ...axisLayout(panel[side], values, length, side === "y"), domain: domains[side], anchor: id(other) };
+      if (chart.frontier) axis.range ??= rangeOf(sharing, side, panel[side].log);
       if (panel[side].group !== n) axis.matches = id(side, panel[side].group);
       layout[id(`${side}axis`)] = axis;
     }
     Object.assign(layout[id("xaxis")], { spikethickness: 1, spikecolor: "#888", hoverformat: ",~r" });
     const onAxes = { xaxis: id("x"), yaxis: id("y") };
     data.push({ type: "scatter", x: [], y: [], showlegend: false, ...onAxes }); // or Plotly leaves out an empty panel
+    if (chart.frontier) {
+      const corners = frontierOf(panel, chart.frontier), ranges = { x: layout[id("xaxis")].range, y: layout[id("yaxis")].range };
+      const steps = { x: corners.map(([x]) => x), y: corners.map(([, y]) => y), line: { color: "#666", width: 1 } };
+      data.push({ type: "scatter", mode: "lines", name: FRONTIER, showlegend: n === 0, hoverinfo: "skip", ...steps, ...onAxes });
+      layout.annotations.push(...labelsOfPoints(panel, chart.methods, corners, ranges, inner).map((label) => ({ ...label, xref: id("x"), yref: id("y") })));
+    }
     for (const line of panel.lines) {
       for (const trace of tracesOf(line, chart.methods[line.method], panel, { isCurve: chart.kind === "curves", together })) {
         data.push({ ...trace, ...onAxes, legendrank: line.method, showlegend: Boolean(trace.name) && !inLegend.has(line.method) });

@@ -258,6 +258,7 @@ def render(
     look: StyleSpec = PLAIN,
     handles: Sequence[Any] = (),
     title: str | None = None,
+    finish: Callable[[], None] | None = None,
 ) -> dict[str, bytes]:
     """Add a legend and a note to a figure, and render it.
 
@@ -269,6 +270,7 @@ def render(
         look: The style, which selects the formats and the place of the legend.
         handles: The entries of the legend.
         title: The title of the legend.
+        finish: Adds what depends on the final size of the panels.
 
     Returns:
         The content of the figure's files by format, such as "svg" and "png".
@@ -306,6 +308,8 @@ def render(
     for ax in figure.axes:
         for warning in (text for text in ax.texts if text.get_label() == WARNING):
             _fit_warning(warning, ax)
+    if finish:
+        finish()
     return {form: save(figure, form) for form in FORMS if form in look.written_formats}
 
 

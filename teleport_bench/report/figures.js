@@ -87,14 +87,14 @@ class View {
     await Plotly.react(this.plot, plotOf(this.chart, this.figure.clientWidth));
   }
 
-  showLegend({ methods, panels, legend_title: title }) {
+  showLegend({ methods, panels, frontier, legend_title: title }) {
     const present = new Set(panels.flatMap((panel) => panel.lines.map((line) => line.method)));
     const hide = (indices) => this.choose({ off: indices.sort((a, b) => a - b).join() || null });
     const others = (index) => methods.map((_, i) => i).filter((i) => i !== index);
     // The buttons are only made once, so that they keep the keyboard's focus.
     this.buttons ??= methods.map((method, index) => {
       const key = element("svg", { width: 34, height: 12, "aria-hidden": "true" },
-        element("path", { d: "M0 6H34", stroke: method.colour, "stroke-width": LINE_WIDTH, "stroke-dasharray": dashesOf(method).join(" ") }),
+        element("path", { d: frontier ? "" : "M0 6H34", stroke: method.colour, "stroke-width": LINE_WIDTH, "stroke-dasharray": dashesOf(method).join(" ") }),
         element("path", { d: method.outline, transform: "translate(17 6) scale(8)", fill: method.colour }));
       const toggled = () => (this.hidden().includes(index) ? this.hidden().filter((i) => i !== index) : [...this.hidden(), index]);
       return element("button", {
@@ -102,7 +102,7 @@ class View {
         click: (event) => hide(event.shiftKey ? others(index) : toggled()), dblclick: () => hide(others(index)),
       }, key, method.label);
     });
-    if (!this.legend.children.length) this.legend.append(...this.buttons, element("span", { class: "note" }, title));
+    if (!this.legend.children.length) this.legend.append(...this.buttons, element("span", { class: "note" }, frontier ? `${title}; grey steps: ${FRONTIER}` : title));
     this.buttons.forEach((button, index) => {
       button.hidden = !present.has(index);
       button.setAttribute("aria-pressed", !this.hidden().includes(index));

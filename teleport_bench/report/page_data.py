@@ -98,6 +98,7 @@ def _dump_chart(chart: Chart) -> dict[str, Any]:
         "panels": panels,
         "columns": chart.n_columns,
         "x": chart.x,
+        "frontier": chart.frontier,
         "axes": {name: _dump_axis(axis) for name, axis in chart.other_axes.items()},
     } | _dump_legend(chart.legend, chart.legend_title)
 

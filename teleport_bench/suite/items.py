@@ -420,6 +420,10 @@ class FigureSpec(CaptionedItem):
     """A setting, or a list of them; the figure has a column of panels for each value."""
     rows: Settings | None = None
     """The same for the rows of panels."""
+    points: Settings | None = None
+    """A setting such as "topology" or "active", or a list of them. In place of curves, each method
+    then has a labelled point for each value, with its final `y` at its total `x`, such as
+    "bytes_total". Steps join the points whose mean nothing beats at the same or a lower cost."""
     panel_titles: dict[str, AxisLabel] = {}
     """Titles of panels, by the value of the setting `columns`, as in `{ "500" = "Equal rounds" }`.
     """
@@ -444,7 +448,11 @@ class FigureSpec(CaptionedItem):
 
     files = ("figure",)
     stand_in = {"y": STAND_IN_METRIC}
-    refers = {"label": ("methods",), "metric": ("y",), "setting": ("columns", "rows", "x")}
+    refers = {
+        "label": ("methods",),
+        "metric": ("y",),
+        "setting": ("columns", "rows", "points", "x"),
+    }
 
     @model_validator(mode="after")
     def _check_axes(self) -> FigureSpec:
@@ -454,9 +462,18 @@ class FigureSpec(CaptionedItem):
                 "as nodes, active, lr or seed"
             )
             raise error_at(("y", message))
+        if self.points and not self.curve:
+            message = (
+                f"points stand at their cost, but x is the setting {brief(self.x)}: set x to an "
+                'axis such as "bytes_total" or "gradients", or remove points'
+            )
+            raise error_at(("points", message))
         if len(set(self.keys)) < len(self.keys):
             keys = ", ".join(self.keys)
-            raise UserError(f"x, columns and rows must differ, got {keys}: remove one of them")
+            first = "points" if self.points else "x"
+            raise UserError(
+                f"{first}, columns and rows must differ, got {keys}: remove one of them"
+            )
         if self.ylim and METRICS[self.y].log and 0 <= self.ylim[0] < 1e-100:
             message = (
                 f"{self.y} has a logarithmic axis, so ylim must be at least 1e-100, got "
@@ -475,12 +492,12 @@ class FigureSpec(CaptionedItem):
 
     @property
     def curve(self) -> bool:
-        """Whether the figure shows training curves, as opposed to final values."""
+        """Whether `x` is an axis of training curves, as opposed to a setting."""
         return self.x in AXIS_LABELS
 
     @property
     def keys(self) -> list[str]:
-        """The settings that `columns`, `rows` and `x` name."""
+        """The settings that `columns`, `rows`, `points` and `x` name."""
         return [name for _, name in self.named("setting")]
 
     def named(self, what: Referent) -> list[tuple[str, str]]:

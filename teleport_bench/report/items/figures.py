@@ -1,4 +1,4 @@
-"""The figures of a suite: curves over an axis, or final values against a setting."""
+"""The figures of a suite: curves over an axis, or final values against a setting or a cost."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 
 from teleport_bench.conditions.network import is_in_seconds
-from teleport_bench.core.metrics import AXIS_LABELS, TO_TARGET
-from teleport_bench.report.chart import Axis, Chart, Line, Panel, limits_of
+from teleport_bench.core.metrics import AXIS_LABELS, METRICS, TO_TARGET
+from teleport_bench.report.chart import MARGIN, Axis, Chart, Line, Panel, limits_of
 from teleport_bench.report.chart_drawing import draw_chart
 from teleport_bench.report.csv_files import to_csv
 from teleport_bench.report.drawing import Content, Drawing
@@ -23,14 +23,16 @@ from teleport_bench.report.layout import Titles
 from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.statistics import Result, summarise, t_interval
 from teleport_bench.report.table import equation
-from teleport_bench.suite.items import FigureSpec
+from teleport_bench.suite.items import FigureSpec, as_list
+from teleport_bench.suite.roles import Role
 from teleport_bench.suite.settings import order, show
 from teleport_bench.suite.styles import StyleSpec
 
 MIN_CURVE = 3  # with fewer evaluations, only the final values are drawn
+LABEL_MARGIN = 0.1  # of the x axis, which leaves room for the labels of its outermost points
 MAX_NOTES = 12  # lines of text that fit into a panel
 Point = dict[str, Any]  # the point of a method at one x, as a row of the figure's CSV file
-NOT_IN_CSV = ("axes", "panel")  # the parts of a point that are no columns of that file
+NOT_IN_CSV = ("axes", "panel", "text")  # the parts of a point that are no columns of that file
 PointsByLine = dict[str, list[Point]]  # those of one panel, by the name of their line
 
 
@@ -83,21 +85,28 @@ def _describe(
         by_line.append({name: groups[name] for name in styled if name in groups})
     legend = {name: style for name, (style, _) in styled.items()}
     chart = Chart("curves", [], legend, legend_title(view, look), layout.n_columns, spec.x)
+    lengths = (len(curve) for curves in by_line for curve in curves.values())
+    lacks_curves = not spec.points and max(lengths, default=0) < MIN_CURVE
 
     if not spec.curve:
         chart = replace(chart, kind="finals")
         lines, x_axes = _against_setting(layout, spec, look, by_line, name_of)
-    elif all(len(curve) < MIN_CURVE for curves in by_line for curve in curves.values()):
+    elif lacks_curves and all(len({of[-1][spec.x] for of in at.values()}) < 2 for at in by_line):
         chart = replace(chart, kind="points")
         lines, x_axes = _side_by_side(spec, [*legend], by_line)
     else:
+        if spec.points:
+            chart = replace(chart, kind="points", frontier=METRICS[spec.y].sign)
+        elif lacks_curves:
+            chart = replace(chart, kind="points")
+            by_line = [{name: of[-1:] for name, of in each.items()} for each in by_line]
         lines = [[curve_of(name, of, spec.x) for name, of in each.items()] for each in by_line]
         axes = cost_axes(view, lines, spec.network)
         own = axes.get(spec.x) or Axis(view.axis_label(spec.x, spec.network))
         own = replace(own, log=look.xscale == "log") if look.xscale else own
         own = own if spec.xlabel is None else replace(own, label=spec.xlabel)
         chart = replace(chart, other_axes=axes | {spec.x: own})
-        x_axes = _fitted_to_curves(own, layout, lines)
+        x_axes = _fitted_to_curves(own, layout, lines, LABEL_MARGIN if spec.points else MARGIN)
     if spec.xlabel is not None:
         x_axes = [replace(axis, label=spec.xlabel) for axis in x_axes]
     x_axes = [cropped(axis, look.xlim) for axis in x_axes]
@@ -138,7 +147,10 @@ def curve_of(name: str, of_line: Sequence[Point], x: str) -> Line:
     """Return the line through the points of a curve, with its x on all of its axes."""
     known = [axis for axis in AXIS_LABELS if all(axis in point["axes"] for point in of_line)]
     other_x = {axis: [point["axes"][axis] for point in of_line] for axis in known}
-    return replace(line_of(name, [point[x] for point in of_line], of_line), other_x=other_x)
+    line = replace(line_of(name, [point[x] for point in of_line], of_line), other_x=other_x)
+    if texts := [point["text"] for point in of_line if "text" in point]:
+        return replace(line, texts=texts, breaks=[*range(1, len(texts))])
+    return line
 
 
 def cost_axes(
@@ -148,13 +160,20 @@ def cost_axes(
     seconds = is_in_seconds(view.network(network))
     axes = {}
     for name in AXIS_LABELS:
-        ends = [[line.other_x[name][-1] for line in of if name in line.other_x] for of in panels]
+        ends = [[x for line in of for x in _ends(line, name)] for of in panels]
         if any(ends):
             axes[name] = cost_axis(name, view.axis_label(name, network), ends, seconds=seconds)
     return axes
 
 
-def _fitted_to_curves(axis: Axis, layout: Layout, lines: Sequence[Sequence[Line]]) -> list[Axis]:
+def _ends(line: Line, axis: str) -> Sequence[float]:
+    """Return where the runs of a line end on an axis: at each labelled point, or at its last."""
+    return line.other_x.get(axis, ())[0 if line.texts else -1 :]
+
+
+def _fitted_to_curves(
+    axis: Axis, layout: Layout, lines: Sequence[Sequence[Line]], margin: float
+) -> list[Axis]:
     """Give each panel an x axis with the range of its curves."""
     # Curves only share their x axis within a column: other numbers of nodes send other bytes.
     is_shared = layout.n_columns and _rows_are_equally_long(layout)
@@ -162,7 +181,9 @@ def _fitted_to_curves(axis: Axis, layout: Layout, lines: Sequence[Sequence[Line]
     axes = {}
     for group, members in grouped(range(len(lines)), groups.__getitem__).items():
         values = (x for i in members for line in lines[i] for x in line.x)
-        axes[group] = replace(axis, limits=limits_of(values, log=axis.log), group=group)
+        axes[group] = replace(
+            axis, limits=limits_of(values, log=axis.log, margin=margin), group=group
+        )
     return [axes[group] for group in groups]
 
 
@@ -193,13 +214,13 @@ def _against_setting(
 def _side_by_side(
     spec: FigureSpec, names: Sequence[str], by_line: Sequence[PointsByLine]
 ) -> tuple[list[list[Line]], list[Axis]]:
-    """Return the lines and the x axis of each panel, for too few evaluations to form curves."""
+    """Return the lines and the x axis of each panel, for final values at one and the same x."""
     lines = []
     axes = []
     for i, curves in enumerate(by_line):
         lines.append([line_of(name, [names.index(name)], of[-1:]) for name, of in curves.items()])
         ends = {curve[-1][spec.x] for curve in curves.values()}
-        after = f"after {show(ends.pop())} {spec.x}" if len(ends) == 1 else "at the end of the runs"
+        after = f"after {show(ends.pop())} {spec.x}" if ends else "at the end of the runs"
         axes.append(Axis(after, limits=(-0.7, len(names) - 0.3), ticks={}, group=i))
     return lines, axes
 
@@ -226,7 +247,10 @@ def points(runs: Sequence[ReportedRun], spec: FigureSpec, spread: str = "range")
         A dict for each method and x, with the "mean", "min" and "max" over the seeds, or a lower
         "bound" if runs missed their target. "low" and "high" are the ends of the spread, unless
         that is the range. "axes" has x on every axis that a reader of the page can switch to.
+        With `spec.points` there is one for each configuration, with these settings and its "text".
     """
+    if spec.points:
+        return [*_final_points(runs, spec, spread)]
     # By method and x: the position on all axes, and the result of each seed.
     samples: dict[tuple[str, Any], tuple[dict[str, Any], list[Result]]] = {}
     if spec.curve:
@@ -246,6 +270,28 @@ def points(runs: Sequence[ReportedRun], spec: FigureSpec, spread: str = "range")
         for (label, x), (axes, results) in samples.items()
         if not any(math.isnan(result.value) for result in results)
     ]
+
+
+def _final_points(runs: Sequence[ReportedRun], spec: FigureSpec, spread: str) -> Iterator[Point]:
+    """Yield the final value of each configuration, at the mean cost of its seeds."""
+    keys = as_list(spec.points)
+    titles = Titles(runs)
+    for cell in _finished_cells(runs):
+        results = [run.result(spec.y) for run in cell]
+        axes = {
+            name: math.fsum(run.curves[name][-1] for run in cell) / len(cell)
+            for name in AXIS_LABELS
+            if all(name in run.curves for run in cell)
+        }
+        if spec.x not in axes or any(math.isnan(result.value) for result in results):
+            continue
+        # A method with its own graph, or without a choice of k, has one point that needs no label.
+        used = [key for key in keys if cell[0].planned.role_of(key) is not Role.UNUSED]
+        # Tuning may have chosen another value for each seed.
+        phrases = (titles.phrase(key, run.value(key)) for key in used for run in cell)
+        point = {"method": cell[0].label} | {key: cell[0].value(key) for key in keys}
+        point |= {spec.x: axes[spec.x], "axes": axes, "text": ", ".join(dict.fromkeys(phrases))}
+        yield point | _scaled(_summarise_seeds(results, spec, spread), spec.scale)
 
 
 def _finished_cells(runs: Sequence[ReportedRun]) -> list[list[ReportedRun]]:
@@ -392,7 +438,7 @@ def _csv(points: Sequence[Point]) -> bytes:
 def explain_gaps(runs: Sequence[ReportedRun], spec: FigureSpec) -> list[str]:
     """Return the reasons why configurations have no line: `D-SGD, n = 8: 2 of 5 diverged`."""
     lines = []
-    key = "nodes" if spec.curve or spec.x == "seed" else spec.x
+    key = next(iter(as_list(spec.points)), "nodes" if spec.curve or spec.x == "seed" else spec.x)
     for cell in grouped(runs, lambda run: run.cell).values():
         where = f"{cell[0].label}, {equation(key, cell[0].value(key))}"
         counts = Counter(run.status for run in cell if run.status != "finished")

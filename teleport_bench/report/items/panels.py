@@ -117,8 +117,8 @@ def runs_at(runs: Sequence[ReportedRun], at: dict[str, Any]) -> list[ReportedRun
 def lines_of(view: Results, spec: FigureSpec) -> dict[str, tuple[Style, list[str]]]:
     """Assign the methods of a figure to its lines.
 
-    Each method has its own line, except in a figure against k, where one line joins all methods
-    whose labels differ only in k.
+    Each method has its own line, except in a figure against k or with points for k, where one line
+    joins all methods whose labels differ only in k.
 
     Args:
         view: The runs of the figure, as `arrange` labels them.
@@ -130,9 +130,10 @@ def lines_of(view: Results, spec: FigureSpec) -> dict[str, tuple[Style, list[str
     lines: dict[str, tuple[Style, list[str]]] = {}
     look = view.suite.style(spec)
     first_runs = {run.label: run for run in reversed(view.reported)}
+    shows_k = "active" in (spec.x, *as_list(spec.points))
     for method, style in styles_of(view, look).items():
         # Against k, "TELEPORTATION, k=2" and "TELEPORTATION, k=4" are points of one line.
-        stem = re.sub(r",? *k ?= ?\d+$", "", method) if spec.x == "active" else method
+        stem = re.sub(r",? *k ?= ?\d+$", "", method) if shows_k else method
         labels = dict.fromkeys(run.label for run in view.reported if run.method == method)
         runs = [first_runs[label] for label in labels]
         for run, own_style in zip(runs, _styles_of_variants(style, runs), strict=True):
@@ -148,6 +149,12 @@ def lines_of(view: Results, spec: FigureSpec) -> dict[str, tuple[Style, list[str
                 first_style = first_style._replace(colour=of_any_k.colour, marker="o")
                 first_style = apply_overrides(first_style, joined[0], look)
             lines[name] = (first_style, [*joined, run.label])
+    if spec.points:  # which have no dashes to tell them apart
+        taken: set[tuple[str, str]] = set()
+        for name, (style, of_line) in lines.items():
+            free = (m for m in (style.marker, *MARKERS) if m and (style.colour, m) not in taken)
+            lines[name] = (style._replace(marker=next(free, style.marker)), of_line)
+            taken.add((style.colour, lines[name][0].marker))
     return lines
 
 
