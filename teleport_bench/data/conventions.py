@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-import warnings
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import numpy as np
 
-from teleport_bench.core.errors import TeleportRuntimeWarning, UserError
+from teleport_bench.core.errors import UserError
 from teleport_bench.data.dataset import PARTS, Dataset, Pixels, Split
 from teleport_bench.data.samples import Samples
 
@@ -120,7 +119,7 @@ def with_channels_first(dataset: Dataset[Any]) -> Dataset[Any]:
 def check_one_class_each(dataset: Dataset[Any], function: str) -> None:
     """Check that targets (N, classes, ..) are one-hot or probabilities, as `function` assumes.
 
-    Raises UserError if a sample has several labels, and warns if targets do not sum to 1.
+    Raises UserError if a sample has several labels, or if its targets do not sum to 1.
     """
     targets = dataset.train.targets
     if not isinstance(targets, np.ndarray) or targets.ndim < 2 or targets.shape[1] < 2:
@@ -133,12 +132,10 @@ def check_one_class_each(dataset: Dataset[Any], function: str) -> None:
             "nn.BCEWithLogitsLoss with tb.from_module or a registered loss"
         )
     if np.abs(sums - 1).max() > 0.02:  # probabilities may be rounded
-        warnings.warn(
-            f"teleport_bench: {function} takes the targets of {dataset.name} for probabilities of "
-            f"classes, but their sums range from {sums.min():.3g} to {sums.max():.3g}: for "
-            "quantities or independent labels, use another loss and other metrics",
-            TeleportRuntimeWarning,
-            stacklevel=2,
+        raise UserError(
+            f"{function} takes the targets of {dataset.name} for probabilities of classes, but "
+            f"their sums range from {sums.min():.3g} to {sums.max():.3g}: normalise them, or use "
+            "another loss and other metrics for quantities or independent labels"
         )
 
 

@@ -9,7 +9,6 @@ import hashlib
 import json
 import os
 import sys
-import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
@@ -20,16 +19,16 @@ import numpy as np
 from pydantic import Field, NonNegativeInt, PositiveInt
 
 from teleport_bench.core.absent import Absent
-from teleport_bench.core.errors import TeleportRuntimeWarning, UserError
+from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import DATA
 from teleport_bench.data.dataset import (
     PARTS,
     Dataset,
     Split,
     hold_out,
+    no_test_samples,
     select_samples,
     stratified,
-    warn_of_testing_on_training_set,
 )
 from teleport_bench.data.decoding import Splits, cached, decode
 from teleport_bench.data.source import (
@@ -253,9 +252,8 @@ def from_hub(
         )
     # A data set without a test split gets one of the validation set's size, if there is one.
     if not len(test) and not validation:
-        warn_of_testing_on_training_set(name)
-        test = train
-    elif not len(test):
+        raise no_test_samples(name)
+    if not len(test):
         train_ids, test_ids = hold_out(train, n_held)
         test = select_samples(train, test_ids)
         train = select_samples(train, train_ids)
@@ -432,13 +430,7 @@ def copies(source: Source, missing: list[str]) -> Iterator[tuple[Path, dict[str,
         yield folder, {"source": source.id, "revision": folder.name}
         return
     if snapshot and not absent and not is_certain:
-        warnings.warn(
-            f"teleport_bench: the copy of {source.id} in the hub's cache may be incomplete, since "
-            "the hub's list of files cannot be downloaded",
-            TeleportRuntimeWarning,
-            stacklevel=2,
-        )
-        yield snapshot, {"source": source.id, "revision": snapshot.name}
+        missing.append(f"without the hub's list of files, {snapshot} may be incomplete")
 
 
 def _download(source: Source, revision: str | None) -> Path:

@@ -21,12 +21,12 @@ from teleport_bench.data.dataset import (
     Split,
     check_facts,
     hold_out,
+    no_test_samples,
     select_samples,
-    warn_of_testing_on_training_set,
     with_every_owner,
 )
 from teleport_bench.data.hugging_face import arrays_of, is_hugging_face
-from teleport_bench.data.random_items import warn_if_random
+from teleport_bench.data.random_items import check_not_random
 from teleport_bench.data.samples import Samples, check_order, kind_of, leaves
 from teleport_bench.data.watched import forget_changed_data
 
@@ -124,8 +124,7 @@ def dataset_of(
         if split is not None:
             parts[part] = samples_of(split)
         elif not size and part == "test":
-            warn_of_testing_on_training_set(name)
-            parts[part] = train_set
+            raise no_test_samples(name)
         elif not size:
             parts[part] = select_samples(train_set, np.arange(0))
         else:
@@ -261,7 +260,7 @@ def _collate(dataset: Any) -> Any:
                 f"the items of {kind_of(dataset)} cannot be stacked into arrays ({reason}), "
                 "expected numbers of one shape: pad or cut them, and remove everything else"
             ) from error
-        warn_if_random(type(dataset).__name__, read, all_items)
+        check_not_random(type(dataset).__name__, read, all_items)
     if not isinstance(items, tuple | list):
         return items
     if len(items) == 1:

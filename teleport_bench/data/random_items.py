@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import numpy as np
 import torch
 
-from teleport_bench.core.errors import TeleportRuntimeWarning
+from teleport_bench.core.errors import UserError
 from teleport_bench.data.samples import leaves
 from teleport_bench.models.seeding import generator_states, seeding_all
 
@@ -17,8 +16,8 @@ READ_AGAIN = 32
 """The number of items that are read twice, to detect a data set with random augmentation."""
 
 
-def warn_if_random(name: str, read: Callable[[int], Any], items: Sequence[Any]) -> None:
-    """Read some items again, and warn if that draws random numbers or gives other values.
+def check_not_random(name: str, read: Callable[[int], Any], items: Sequence[Any]) -> None:
+    """Read some items again, and raise UserError if that draws random numbers or other values.
 
     Args:
         name: The name of the data set's class.
@@ -32,13 +31,11 @@ def warn_if_random(name: str, read: Callable[[int], Any], items: Sequence[Any]) 
         repeats = all(_equal(read(index), items[index]) for index in indices)
         if repeats and generator_states(cpu) == before:
             return
-    warnings.warn(
-        f"teleport_bench: the items of {name} are random, but each is read only once, so every "
-        "sample keeps one view for the whole run, and each call makes a new data set. For fresh "
-        'views, remove the random transforms, and use augment="crop_flip" (for images of uint8 or '
-        "Pillow), or draw them in the module's forward if self.training",
-        TeleportRuntimeWarning,
-        stacklevel=2,
+    raise UserError(
+        f"the items of {name} are random, but each is read only once, so every sample would keep "
+        "one view for the whole run. Remove the random transforms, and use "
+        'augment="crop_flip" (for images of uint8 or Pillow), or draw them in the '
+        "module's forward if self.training. To train on one view, pass its tensors"
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import shutil
 import socket
 import sys
 import threading
@@ -218,7 +219,9 @@ def test_a_misspelt_split_or_subset_is_reported_before_data_are_fetched(hub: Hub
     assert hub.fetched == ["README.md"]
 
 
-def test_a_copy_that_may_lack_files_causes_a_warning(make: Make, tmp_path: Path) -> None:
+def test_a_copy_that_may_lack_files_is_only_read_if_the_user_names_it(
+    make: Make, tmp_path: Path, root: Path
+) -> None:
     """If the hub is offline, and neither a list nor numbered parts show which files are missing."""
     stored, folder = make(under=tmp_path / "blobs"), cached(tmp_path)
     folder.mkdir(parents=True)
@@ -226,5 +229,7 @@ def test_a_copy_that_may_lack_files_causes_a_warning(make: Make, tmp_path: Path)
     (folder.parents[1] / "refs" / "main").write_text(COMMIT)
     for path in (stored / "data").iterdir():
         (folder / f"{path.name.partition('-')[0]}.parquet").symlink_to(path)
-    with pytest.warns(RuntimeWarning, match="the copy of org/tiny .* may be incomplete"):
-        assert len(tiny().train) == 15
+    with pytest.raises(UserError, match=f"{COMMIT} may be incomplete.*--data"):
+        tiny()
+    shutil.copytree(folder, root / "tiny")
+    assert len(tiny().train) == 15

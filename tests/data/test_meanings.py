@@ -221,7 +221,7 @@ def test_several_labels_get_no_softmax(root):
     ):
         with pytest.raises(tb.UserError, match="up to 3 labels"):
             spec(problem).check()
-    with pytest.warns(RuntimeWarning, match="for probabilities"):
+    with pytest.raises(tb.UserError, match="for probabilities"):
         spec(given(X**2)).check()
     spec(given(several, loss=nn.BCEWithLogitsLoss())).check()
     spec(given(np.eye(3)[X.argmax(1)])).check()

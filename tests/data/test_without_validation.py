@@ -52,9 +52,9 @@ def test_a_run_has_all_metrics_except_those_of_validation(engine, rotated):
     assert "validation_accuracy" not in record.curves
 
 
-def test_a_table_without_a_test_split_is_tested_on_its_training_rows_with_a_warning(rows):
-    with pytest.warns(RuntimeWarning, match="test metrics are those of the training samples"):
-        assert sizes(rows) == (40, 0, 40)
+def test_a_table_without_a_test_split_is_only_tested_on_its_training_rows_on_request(rows):
+    with pytest.raises(tb.UserError, match=r'has no test split.*test = "train"'):
+        sizes(rows)
     assert sizes(rows | {"test": "train"}) == (40, 0, 40)
     assert tb.run(spec_of(rows | {"test": "train"}), compile="off").status == "finished"
 

@@ -78,7 +78,7 @@ def test_mistakes_with_next_tokens_are_explained() -> None:
     def shifting(scores: Tensor, labels: Tensor) -> Tensor:
         return F.cross_entropy(scores[:, :-1].transpose(1, 2), labels[:, 1:])
 
-    with pytest.warns(RuntimeWarning, match="perplexity measures how well the model copies"):
+    with pytest.raises(tb.UserError, match="perplexity would measure how well the model copies"):
         run(nn.Embedding(9, 9), (TOKENS, LABELS), loss=shifting, metrics="perplexity")
 
 
@@ -216,8 +216,8 @@ class Transformed(torch.utils.data.Dataset[Any]):
         lambda x, rng=np.random.default_rng(0): x * rng.random(),  # noqa: B008
     ],
 )
-def test_random_transforms_are_reported(transform: Any) -> None:
-    with pytest.warns(RuntimeWarning, match=r"items of Transformed are random.* augment="):
+def test_random_transforms_are_refused(transform: Any) -> None:
+    with pytest.raises(tb.UserError, match=r"items of Transformed are random.* augment="):
         samples_of(Transformed(transform))
 
 
