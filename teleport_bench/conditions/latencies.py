@@ -16,13 +16,17 @@ from teleport_bench.conditions.table_files import (
     is_missing,
     is_word,
     read_table,
-    warn,
 )
 from teleport_bench.core.errors import UserError, brief, counted
 from teleport_bench.core.quantities import SECONDS
 from teleport_bench.core.tables import Row
 
 EXPECTED = "expected n lines of n numbers, which may have a heading and a first column of names"
+
+NOT_MEASURED = (
+    "That often means that a link was not measured: fill in an estimate, or a tiny time such as "
+    "1e-9 for a link that takes none"
+)
 
 
 def read_latencies(path: Path) -> list[list[float]]:
@@ -63,10 +67,9 @@ def read_matrix(path: Path, *, has_links: bool = False) -> Measurements:
         row.line for row, times in zip(rows, matrix, strict=True) for _ in range(times.count(0) - 1)
     ]
     if free and not has_links:
-        warn(
-            f"{path} gives {counted(len(free), 'link')} between different nodes a "
-            f"latency of 0, first in line {free[0]}. Such links count as free: if 0 means that a "
-            "link was not measured, fill in an estimate, or remove the node"
+        raise UserError(
+            f"{path} gives {counted(len(free), 'link')} between different nodes a latency of 0, "
+            f"first in line {free[0]}. {NOT_MEASURED}"
         )
     remarks = " ".join([*table.remarks, *filter(is_word, table.rows[0].cells[:1])])
     if _has_round_trips(remarks, path):

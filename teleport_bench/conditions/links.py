@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from teleport_bench.conditions.latencies import NOT_MEASURED
 from teleport_bench.conditions.table_files import warn
 from teleport_bench.core.errors import UserError
 from teleport_bench.topologies import AnyTopology
@@ -61,12 +62,9 @@ def warn_of_full_mesh(graph: AnyTopology) -> None:
         )
 
 
-def warn_of_free_links(latencies: Matrix, graph: AnyTopology, file: str) -> None:
-    """Warn if the file of the latencies gives a link the time 0."""
+def describe_free_link(latencies: Matrix, graph: AnyTopology, file: str) -> str | None:
+    """Name a link to which the file of the latencies gives the time 0, if there is one."""
     for i, j in zip(*linked_pairs(graph), strict=True):
         if latencies[i][j] == 0:
-            warn(
-                f"{file} gives the link from node {i} to node {j} a latency of 0. Such links count "
-                "as free: if 0 means that a link was not measured, fill in an estimate"
-            )
-            return
+            return f"{file} gives the link from node {i} to node {j} a latency of 0. {NOT_MEASURED}"
+    return None

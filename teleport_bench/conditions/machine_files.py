@@ -14,7 +14,6 @@ from teleport_bench.conditions.table_files import (
     counts_up,
     is_word,
     read_table,
-    warn,
 )
 from teleport_bench.core.errors import UserError, brief
 from teleport_bench.core.quantities import quantity
@@ -69,10 +68,13 @@ def read_machines(setting: NodeSetting, path: Path) -> Measurements:
             f"{path}: the unit of {setting.name} is unclear, since {doubt}: check the numbers, "
             f"and give them a heading such as {_example(setting)}"
         )
-    _warn_of_labels(setting, path, headings, rows, column)
+    _check_labels(setting, path, headings, rows, column)
     is_double_spaced = len(table.empty_lines) >= len(table.rows) - 1
     if len(headings) == 1 and table.empty_lines and not is_double_spaced:
-        warn(f"{path}, line {table.empty_lines[0]} is empty, and no node: fill it in or remove it")
+        raise UserError(
+            f"{path}, line {table.empty_lines[0]} is empty, and may be a node without a value: "
+            "fill it in or remove it"
+        )
     has_unit = unit is not None or n_bare < len(cells)
     return Measurements(values, _names_of_nodes(headings, rows, column), 1.0 if has_unit else None)
 
@@ -175,29 +177,29 @@ def _sign_of_another_unit(
     return None
 
 
-def _warn_of_labels(
+def _check_labels(
     setting: NodeSetting, path: Path, headings: list[str], rows: list[Row], column: int
 ) -> None:
-    """Warn if what was read as values may be an index, a heading or a total."""
+    """Raise UserError if what was read as values may be an index, a heading or a total."""
     cells = [row.cells[column] for row in rows]
     # Spaces may have split a heading such as "compute time", whose first word is then the index's.
     joined = parse_heading(" ".join(headings[:2]), setting.name, setting.units)
     is_split = joined and not joined.unit and not joined.doubt and all(map(str.isdecimal, cells))
     is_index = is_split or (len(cells) > 2 and counts_up(cells))
     if column == 0 and len(headings) > 1 and is_index:
-        warn(
-            f"{path}: {setting.name} is read from the first column, which looks like an index: "
-            "give each column a heading, and save the table as CSV"
+        raise UserError(
+            f"{path}: {setting.name} is in the first column, which looks like an index: give each "
+            "column a heading and save the table as CSV, or write a unit after these numbers"
         )
     if not any(headings) and cells[0] == "0" and cells.count("0") == 1:
-        warn(
-            f"{path} begins with 0, which counts as a node: if that is a heading of pandas, "
-            f"replace it by one such as {_example(setting)}"
+        raise UserError(
+            f"{path} begins with 0, which may be a node or a heading of pandas: let it begin with "
+            f"a heading such as {_example(setting)}"
         )
     if label := next(filter(SUMMARY.fullmatch, rows[-1].cells), None):
-        warn(
-            f"{path} ends in a row '{label}', in line {rows[-1].line}. It counts as a node: "
-            "remove it if it summarises the others"
+        raise UserError(
+            f"{path} ends in a row '{label}', in line {rows[-1].line}: remove it if it summarises "
+            "the others, or give that node another name"
         )
 
 

@@ -18,7 +18,7 @@ class Join(NamedTuple):
     rows: dict[str, list[int]]
     """By file, the row of each node. A file that is not listed keeps its order."""
     doubts: list[str]
-    """A warning for each file that keeps its order, although its names contradict that."""
+    """A message for each file that keeps its order, although its names contradict that."""
 
 
 def folded(name: str) -> str:
@@ -54,7 +54,7 @@ def join_by_names(columns_by_file: Mapping[str, list[Names]]) -> Join:
             unmatched = sorted(set(match[first]) ^ set(names))
             cause = f"only one of them has {brief(unmatched)}" if unmatched else "names repeat"
             doubts.append(
-                f"{first} and {file} are joined row by row, so "
+                f"{first} and {file} can only be joined row by row, so "
                 f"{' is '.join(map(brief, differing[0]))}, since {cause}: name each node once, "
                 "and alike in all files"
             )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from teleport_bench.conditions.named_networks import EARLIER_DEFAULTS
 from teleport_bench.conditions.network_files import (
     FROM_FILES,
     GRAPH,
@@ -21,6 +22,7 @@ from teleport_bench.conditions.node_names import Join, Names, join_by_names, nam
 from teleport_bench.conditions.table_files import warn
 from teleport_bench.core.errors import UserError, brief
 from teleport_bench.topologies.graph import has_names
+from teleport_bench.topologies.graph_attributes import is_time
 
 
 class NodeOrder:
@@ -39,21 +41,32 @@ class NodeOrder:
         self.as_read: dict[str, Any] = {}
         self.files: dict[str, FileFacts] = {}
         self.mistakes: list[tuple[str, str]] = []
+        self._is_earlier = EARLIER_DEFAULTS in settings
         self._read_files(settings)
         self._has_latencies = settings.get("latencies") is not None
+        self._has_latency = any(
+            settings.get(key) is not None for key in ("latency", "delay", "regions")
+        )
         self._graphs = {key: f for key, f in listed_facts(settings).items() if f.is_other_graph}
         self._names = {facts.file: facts.names for facts in self.files.values()}
         self._join = self._join_files()
 
-    def settings(self) -> dict[str, Any]:
-        """Return the network's settings that come from files, in one order, and warn of doubts."""
-        for doubt in self._join.doubts:
+    def refuse(self, doubt: str | None) -> None:
+        """Raise UserError for a doubt, if any. A suite that an earlier release stored must open."""
+        if doubt and self._is_earlier:
             warn(doubt)
+        elif doubt:
+            raise UserError(doubt)
+
+    def settings(self) -> dict[str, Any]:
+        """Return the network's settings that come from files, in one order, or refuse a doubt."""
+        for doubt in self._join.doubts:
+            self.refuse(doubt)
         ordered = dict(self.as_read)
         for key, facts in self.files.items():
             rows = self._join.rows.get(facts.file)
             if key == "links":
-                self._warn_of_graph(facts, self._join, facts.file)
+                self._check_graph(facts, self._join, facts.file)
                 ordered[key] = renumbered(ordered[key], rows) if rows else ordered[key]
             elif rows:
                 ordered[key] = [ordered[key][row] for row in rows]
@@ -77,12 +90,12 @@ class NodeOrder:
             return choice
         label, join = self._join_with(facts)
         for doubt in join.doubts:
-            warn(doubt)
-        self._warn_of_graph(facts, join, label)
+            self.refuse(doubt)
+        self._check_graph(facts, join, label)
         rows = self._rows_of(facts)
         if label in join.rows and not rows:
-            warn(
-                f"{facts.file} is joined to the network by position, since a run uses its first "
+            self.refuse(
+                f"{facts.file} cannot be joined to the network by name, since a run uses its first "
                 f"{len(facts.names[0])} nodes, and these are others: give each such graph a "
                 'network of its own, as in "network.links" = [..] with topology = "network"'
             )
@@ -134,13 +147,15 @@ class NodeOrder:
                 return None
         return join.rows.get(label)
 
-    def _warn_of_graph(self, graph: FileFacts, join: Join, label: str) -> None:
-        """Warn if the times on a graph's links are lost, or if its names find no counterpart."""
+    def _check_graph(self, graph: FileFacts, join: Join, label: str) -> None:
+        """Say if the times on a graph's links are lost, or if its names find no counterpart."""
         if graph.times and not self._has_latencies:
-            warn(
+            # Without any other latency, the user counts on that of the file.
+            is_needed = is_time(graph.times) and not (graph.is_other_graph or self._has_latency)
+            (self.refuse if is_needed else warn)(
                 f"the links of {graph.file} have a {brief(graph.times)}, which is not read: if "
                 "that is their time, give it as the matrix `latencies`, which with `links` may "
-                "leave out the pairs that have no link"
+                "leave out the pairs that have no link, or set one `latency`"
             )
         own = names_in(graph.names)
         others = {key: facts for key, facts in self.files.items() if facts is not graph}
@@ -158,9 +173,10 @@ class NodeOrder:
             is_in_doubt = (key == "latencies" and theirs) if matching else (own or theirs)
             if key not in matching and is_in_doubt:
                 example = graph.names[0][0] if own else min(theirs)
-                warn(
-                    f"{graph.file} and {facts.file} are joined by position, since no name such as "
-                    f"{brief(example)} is in both: name the nodes alike in both files"
+                # If one file only numbers its nodes, the position is all that it can mean.
+                (self.refuse if own and theirs else warn)(
+                    f"{graph.file} and {facts.file} can only be joined by position, since no name "
+                    f"such as {brief(example)} is in both: name the nodes alike in both files"
                 )
                 return
 

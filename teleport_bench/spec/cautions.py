@@ -144,8 +144,8 @@ def describe_other_order(spec: Settings, network: Network) -> str | None:
     )
 
 
-def warn_of_network(spec: Settings, network: Network) -> None:
-    """Warn the caller of a public function if a run does not go with a network."""
-    for describe in (describe_waiting, describe_other_order):
-        if message := describe(spec, network):
-            warnings.warn(f"teleport_bench: {message}", TeleportRuntimeWarning, stacklevel=3)
+def check_network(spec: Settings, network: Network) -> None:
+    """Refuse a run whose nodes are not the network's, and warn of one that waits unexpectedly."""
+    node_order_of(network).refuse(describe_other_order(spec, network))
+    if message := describe_waiting(spec, network):
+        warnings.warn(f"teleport_bench: {message}", TeleportRuntimeWarning, stacklevel=3)

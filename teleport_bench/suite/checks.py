@@ -472,6 +472,19 @@ def tuned_by_test_metric(suite: SuiteSpec, plan: SuitePlan) -> dict[str, str]:
     return metrics
 
 
+def wrong_comparisons(suite: SuiteSpec, plan: SuitePlan) -> Iterator[str]:
+    """Say why a suite would not compare what it claims to. Only a stored suite may still do so."""
+    yield from dict.fromkeys(notes_on_orders(suite, (run.network for run in plan.reported)))
+    if suite.equal != "epochs":
+        return
+    specs = (spec for run in plan.reported for spec in run.variants.values())
+    if len({spec.problem.get("batch_size") for spec in specs} - {None}) > 1:
+        yield (
+            'equal = "epochs" gives runs with different batch sizes equally many batches, and not '
+            'samples: remove equal, and set a budget such as rounds = "60 epochs"'
+        )
+
+
 def notes_on(suite: SuiteSpec, plan: SuitePlan, source: dict[str, Any]) -> Iterator[str]:
     """Find settings that are valid, but have no effect or are probably unintended.
 
@@ -500,7 +513,7 @@ def notes_on(suite: SuiteSpec, plan: SuitePlan, source: dict[str, Any]) -> Itera
     networks = networks_of(suite, varied, decides_runs=depends_on_network(source))
     variants = [spec for run in plan.reported for spec in run.variants.values()]
     yield from notes_on_methods(suite, variants, networks)
-    yield from dict.fromkeys(notes_on_orders(suite, (run.network for run in plan.reported)))
+    yield from wrong_comparisons(suite, plan)
     # The notes depend only on these settings, so one run of each combination is enough.
     representatives = {}
     for run in plan.reported:
@@ -515,12 +528,6 @@ def notes_on(suite: SuiteSpec, plan: SuitePlan, source: dict[str, Any]) -> Itera
                 f'equal = "{suite.equal}" does not stretch the checks of stop: set their interval, '
                 "as in every = 10"
             )
-    batch_sizes = {spec.problem.get("batch_size") for spec in representatives.values()} - {None}
-    if suite.equal == "epochs" and len(batch_sizes) > 1:
-        yield (
-            'equal = "epochs" gives runs with different batch sizes equally many batches, and not '
-            'samples: remove equal, and set a budget such as rounds = "60 epochs"'
-        )
     if tune := suite.tune:
         if metrics := sorted({*tuned_by_test_metric(suite, plan).values()}):
             yield (

@@ -15,7 +15,6 @@ from teleport_bench.conditions.network_files import (
     renumbered,
 )
 from teleport_bench.conditions.node_names import join_by_names, names_in
-from teleport_bench.conditions.table_files import warn
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.strict_model import Loc, walk_nested
 from teleport_bench.suite.keys import has_links
@@ -82,9 +81,9 @@ def with_facts(source: dict[str, Any], files: list[FileFacts]) -> dict[str, Any]
         first = by_digest.setdefault(facts.digest, facts)
         # two formats of one graph may have the same labels, and other ids
         if facts.names != first.names and not _share_names(facts, first):
-            warn(
-                f"{facts.file} has the same numbers as {first.file}, and is read with that file's "
-                "names of nodes: list the nodes of both in one order"
+            raise UserError(
+                f"{facts.file} has the same numbers as {first.file}, but other names of nodes, and "
+                "a suite cannot tell them apart: list the nodes of both in one order"
             )
     listed = [facts.model_dump(exclude_defaults=True) for facts in by_digest.values()]
     return source | {"network": {FILES: listed} | network}

@@ -31,12 +31,17 @@ def label_columns(ids: Sequence[str], nodes: Sequence[Attributes]) -> list[list[
     return columns
 
 
+def is_time(attribute: str) -> bool:
+    """Tell whether the name of a link's attribute says that it is a time."""
+    return bool(_TIME.search(attribute))
+
+
 def find_times(links: Iterable[Attributes]) -> str | None:
     """Name the attribute of links that is a time, or else a weight that is not always 1."""
     weight = None
     for attributes in links:
         for key, value in attributes.items():
-            if _TIME.search(str(key)) and _NUMBER.search(str(value)):
+            if is_time(str(key)) and _NUMBER.search(str(value)):
                 return _printable(str(key))
             number = _WEIGHT.fullmatch(str(key)) and _NUMBER.match(str(value))
             if number and float(number[0]) != 1:

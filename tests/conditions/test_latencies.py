@@ -180,10 +180,10 @@ def test_an_empty_first_cell_loses_no_node_and_ids_add_none(tmp_path):
         assert read_latencies(tmp_path / "m.csv") == matrix
 
 
-def test_a_latency_of_zero_between_two_nodes_gives_a_warning(tmp_path):
+def test_a_latency_of_zero_between_two_nodes_is_refused(tmp_path):
     (tmp_path / "ping.csv").write_text("from,a,b,c\na,,120,0\nb,118,,0\nc,95,140,\n")
-    with pytest.warns(UserWarning, match="2 links .* latency of 0.* line 2"):
-        assert read_latencies(tmp_path / "ping.csv")[0] == [0, 120, 0]
+    with pytest.raises(tb.UserError, match=r"2 links .* latency of 0.* line 2"):
+        read_latencies(tmp_path / "ping.csv")
 
 
 def test_a_suite_keeps_the_numbers_of_its_file_and_draws_seconds(tmp_path):

@@ -145,8 +145,8 @@ def test_a_unit_may_stand_in_the_title_or_in_a_column(key, text, values, read):
         ("compute", pd.Series(COMPUTE).to_csv(index=False), "heading of pandas"),
     ],
 )
-def test_a_file_that_suggests_something_else_gives_a_warning(key, text, message, read):
-    with pytest.warns(tb.TeleportWarning, match=message):
+def test_a_file_that_suggests_something_else_is_refused(key, text, message, read):
+    with pytest.raises(tb.UserError, match=message):
         read(key, text)
 
 
@@ -203,8 +203,8 @@ def test_machines_select_their_nodes_from_a_larger_matrix(join):
 
 
 @pytest.mark.parametrize("names", [["Oslo", "NYC", "Bonn"], ["Oslo", "Oslo", "Bonn"]])
-def test_names_that_do_not_match_give_a_warning(names, join):
-    with pytest.warns(tb.TeleportWarning, match="row by row, so 'bonn' is 'oslo'"):
+def test_names_that_do_not_match_are_refused(names, join):
+    with pytest.raises(tb.UserError, match="row by row, so 'bonn' is 'oslo'"):
         join(FRAME.assign(city=names).to_csv(), pd.DataFrame(PING, CITIES, CITIES).to_csv())
 
 

@@ -92,8 +92,8 @@ def test_a_graph_of_networkx_keeps_its_names():
     assert named(planned.topology) == CHAIN.adj
 
 
-def test_a_spec_that_has_lost_the_names_gives_a_warning():
-    with pytest.warns(tb.TeleportWarning, match="in that file's order"):
+def test_a_spec_that_has_lost_the_names_is_refused():
+    with pytest.raises(tb.UserError, match="in that file's order"):
         seconds(tb.Network(links="g.csv", **PING), topology={"name": "graph", "edges": "g.csv"})
 
 
@@ -135,23 +135,27 @@ def test_a_topology_picks_its_nodes_from_a_larger_table():
     assert load(method, run='nodes = 5, rounds = "1.001 s"')[1][0].rounds == 100
 
 
-def test_a_table_with_its_own_order_gets_a_note():
+def test_a_table_with_its_own_order_is_refused():
     write_ping(ROWS[::-1], file="back.csv")
     table = 'table = [{ name = "t", values = ["time"], network = { latencies = "back.csv" } }]'
-    suite, _ = load(f'algorithm = "dsgd", topology = {graph("g.csv")}', f"{NETWORK}\n{table}")
-    assert any("'t' lists the nodes in another order" in note for note in suite.notes())
+    with pytest.raises(tb.UserError, match="'t' lists the nodes in another order"):
+        load(f'algorithm = "dsgd", topology = {graph("g.csv")}', f"{NETWORK}\n{table}")
 
 
 @pytest.mark.parametrize(
     ("nodes", "rows"), [(TOWNS, list("abcde")), (TOWNS, range(5)), (range(5), ROWS)]
 )
-def test_names_without_a_match_give_a_warning(nodes, rows):
+def test_names_without_a_match_are_refused_unless_one_file_has_numbers(nodes, rows):
     nx.write_gml(nx.path_graph(nodes), "g.gml")
     pd.DataFrame(1.5 - 1.5 * np.eye(5), rows, rows).to_csv("ping.csv")
-    message = "g.gml and ping.csv are joined by position"
-    with pytest.warns(tb.TeleportWarning, match=message):
+    message = "g.gml and ping.csv can only be joined by position"
+    has_numbers = range(5) in (nodes, rows)
+    expect, kind = (
+        (pytest.warns, tb.TeleportWarning) if has_numbers else (pytest.raises, tb.UserError)
+    )
+    with expect(kind, match=message):
         tb.Network(links="g.gml", **PING)
-    with pytest.warns(tb.TeleportWarning, match=message):
+    with expect(kind, match=message):
         load(f'algorithm = "dsgd", topology = {graph("g.gml")}')
 
 
@@ -203,6 +207,9 @@ def test_times_on_links_are_not_dropped_in_silence(file):
     with pytest.warns(tb.TeleportWarning, match="`latencies`"):
         load(f'algorithm = "dsgd", topology = {graph(file)}', "network = { compute = 1 }")
     tb.Network(links=file, latencies=np.ones((5, 5)), latencies_unit="ms", compute=0)
+    if key != "weight":
+        with pytest.raises(tb.UserError, match="which is not read"):
+            tb.Network(links=file, upload="1 Mbit/s", compute=0)
 
 
 @pytest.mark.parametrize("filler", [np.nan, np.inf, -1.0, 0.0, 9999.0])
@@ -232,7 +239,7 @@ def test_only_pairs_without_a_link_may_be_left_out():
     with pytest.raises(tb.UserError, match="leaves out some pairs of nodes, which needs links"):
         tb.Network(**PING | {"latencies": [[0, None], [1, 0]]})
     write_ping(filler=0)
-    with pytest.warns(tb.TeleportWarning, match="from node 0 to node 1 a latency of 0"):
+    with pytest.raises(tb.UserError, match="from node 0 to node 1 a latency of 0"):
         tb.Network(links="chain", **PING).check(5)
 
 

@@ -87,10 +87,10 @@ def test_an_unclear_file_is_refused(text, message, tmp_path):
 
 
 @pytest.mark.parametrize("label", ["Total", "sum:", "Grand total", "average"])
-def test_a_last_row_that_may_be_a_summary_is_a_node_with_a_warning(label, tmp_path):
+def test_a_last_row_that_may_be_a_summary_is_refused(label, tmp_path):
     (tmp_path / "machines.csv").write_text(f"node,upload\na,1\nb,3\n{label},4\n")
-    with pytest.warns(tb.TeleportWarning, match=f"ends in a row '{label}', in line 4"):
-        assert tb.Network(compute=1, upload=tmp_path / "machines.csv").upload == [1, 3, 4]
+    with pytest.raises(tb.UserError, match=f"ends in a row '{label}', in line 4"):
+        tb.Network(compute=1, upload=tmp_path / "machines.csv")
 
 
 @pytest.mark.filterwarnings("error")
@@ -215,8 +215,8 @@ def test_the_times_of_links_may_have_units():
 
 
 @pytest.mark.parametrize("compute", ["20 ms", ["1 s", 2], [{"share": 1, "value": "5 ms"}]], ids=str)
-def test_seconds_in_a_network_that_counts_messages_give_a_warning(compute):
-    with pytest.warns(tb.TeleportWarning, match="each takes at least 1 s"):
+def test_seconds_in_a_network_that_counts_messages_are_refused(compute):
+    with pytest.raises(tb.UserError, match="each takes at least 1 s"):
         tb.Network(compute=compute)
 
 

@@ -133,7 +133,7 @@ def own_loss(metrics):
     )
 
 
-MUON = {"name": "muon", "adamw_factor": 0.1}
+MUON = {"name": "muon", "adamw_factor": 0.1, "hidden_only": False}
 AWAY = {"away": {"share": 0.3, "spell": 2}}
 DIGITS = {"name": "classification", "model": "logistic", "data": "digits"}
 UNEVEN = {"problem": DIGITS | {"partition": {"name": "by_size", "shares": [1, 2, 3, 9]}}}
@@ -144,7 +144,7 @@ UNEVEN = {"problem": DIGITS | {"partition": {"name": "by_size", "shares": [1, 2,
     [
         ({"optimizer": MUON, "weight_decay": 0.1}, "Muon's step size"),
         ({"optimizer": MUON}, None),
-        ({"optimizer": "muon", "weight_decay": 0.1}, None),
+        ({"optimizer": MUON | {"adamw_factor": 1.0}, "weight_decay": 0.1}, None),
         ({"algorithm": "diloco"} | AWAY | UNEVEN, "sum to 1"),
         ({"algorithm": "diloco"} | AWAY, None),
         (AWAY | UNEVEN, None),

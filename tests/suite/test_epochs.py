@@ -124,13 +124,13 @@ def test_fractional_rounds_within_a_run_are_rounded():
     assert "does not stretch the checks" in note
 
 
-def test_equal_epochs_warn_of_different_batch_sizes():
+def test_equal_epochs_refuse_different_batch_sizes():
     problem = {"name": "classification", "model": "logistic", "data": "digits", "batch_size": 8}
     small = {"algorithm": "dsgd", "label": "small batches", "problem": {"batch_size": 2}}
     run = {"nodes": 4, "problem": problem, "lr": 0.1, "rounds": 100}
     source = {"title": "Batches", "run": run, "method": [{"algorithm": "dsgd"}, small]}
-    (note,) = Suite.from_source("batches", source | {"equal": "epochs"}).notes()
-    assert "equally many batches" in note
+    with pytest.raises(UserError, match="equally many batches"):
+        Suite.from_source("batches", source | {"equal": "epochs"})
     advised = Suite.from_source("batches", source | {"run": run | {"rounds": "60 epochs"}})
     assert not list(advised.notes())
     large_rounds, small_rounds = (run.spec.rounds for run in advised.planned())
