@@ -204,3 +204,13 @@ def test_methods_beyond_the_bytes_are_left_out(bench, write, monkeypatch):
     assert done.code == 0, done.err
     assert done.err.count("makes no real rounds, since measure sends at most") == 2
     assert suite.with_stem("tiny-measured").is_file()
+
+
+def test_problems_whose_gradients_differ_in_cost_are_refused(bench, write, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    sweep = SUITE.replace('"0.1 s"', "5").replace("seed = [0, 1]", '"problem.KEY" = [4, 8]')
+    measure._check_problems(tb.Suite.load(str(write(sweep.replace("KEY", "zeta2")))), 3)
+    done = bench("measure", write(sweep.replace("KEY", "dim")), "--processes", 3)
+    assert done.code == 2
+    assert "one time for a gradient" in done.err
+    assert [path.name for path in tmp_path.iterdir()] == ["tiny.toml"]
