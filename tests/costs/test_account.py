@@ -233,7 +233,7 @@ def test_a_step_that_decides_by_its_values_is_counted_while_it_runs():
 def test_a_step_that_reads_values_but_always_makes_the_same_calls_can_be_simulated():
     def step(_, state, r):
         g = r.gradient(state["x"])
-        return {"x": r.mix(state["x"], g / max(1.0, float(g.norm())))}
+        return {"x": r.mix(state["x"], torch.tensor(g.tolist()))}
 
     assert seconds(register(step), 1000) == 1000
 
@@ -340,3 +340,13 @@ def test_a_stored_run_with_miscounted_gradients_is_outdated():
     halved = record.curves | {"gradients": [n / 2 for n in record.curves["gradients"]]}
     (fault,) = faults_of(record.model_copy(update={"curves": halved}), record.id)
     assert "miscounted" in fault
+
+
+@pytest.mark.parametrize("nodes", [4, 16])
+def test_records_count_two_hops_of_which_one_hop_saves_an_nth_of_the_gossip(nodes):
+    run = {"nodes": nodes, "active": 4, "problem": "quadratic", "lr": 0.01, "rounds": 2000}
+    spec = tb.RunSpec(algorithm="teleportation", **run)
+    two, one = (tb.simulate(spec, tb.Network(form=form), [2000]) for form in ("simple", "fused"))
+    assert tb.run(spec).final("bytes_total") == two.total_bytes[0]
+    saved = two.total_bytes[0] - one.total_bytes[0]
+    assert saved == pytest.approx(2000 * 8 * VECTOR / nodes, rel=0.1)  # 3 standard deviations
