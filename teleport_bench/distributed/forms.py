@@ -6,7 +6,6 @@ from teleport_bench.algorithms.origin import is_built_in
 from teleport_bench.core.errors import UserError
 from teleport_bench.distributed.plan import Form, Moves
 from teleport_bench.distributed.refusals import check_moves
-from teleport_bench.spec.checks import declares
 from teleport_bench.spec.run import Run
 from teleport_bench.steps.facts import StepFacts
 
@@ -14,7 +13,7 @@ from teleport_bench.steps.facts import StepFacts
 def best_form(run: Run, facts: StepFacts) -> Form:
     """Return "fused", which saves a latency, if it is known to give the results of "simple"."""
     moves = Moves(run, facts, "fused")
-    if not (moves.fused and declares(run.algorithm, "supports_outages")):
+    if not moves.fused:
         return "simple"
     try:
         check_moves(moves)

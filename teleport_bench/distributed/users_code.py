@@ -17,7 +17,8 @@ def seeded_steps_of(run: Run, facts: StepFacts, n_processes: int) -> SeededSteps
     """Check the user's code of a run on real nodes, and return what seeds its random numbers.
 
     Raises:
-        UserError: If the messages of its compressor do not have the size that it declares.
+        UserError: If the messages of its compressor do not have the size that it declares, or
+            if it needs the rows of other processes.
     """
     cpu = torch.device("cpu")
     if not run.has_users_code:
@@ -28,5 +29,6 @@ def seeded_steps_of(run: Run, facts: StepFacts, n_processes: int) -> SeededSteps
         pack_sample(compressor, run.problem.n_params)
     code = run.users_code(facts)
     if n_processes > 1 and (reason := code.reason_to_run_alone) and Doubt.PICKS.value not in reason:
+        code.check_divisible()
         warn(f"real nodes may end with other results than a simulation, because {reason}")
     return SeededSteps(run.spec.seed if code.may_draw else None, cpu)

@@ -38,7 +38,7 @@ from teleport_bench.record.records import Records
 from teleport_bench.record.schema import Status
 from teleport_bench.record.store import Store
 from teleport_bench.record.validity import SIMULATED
-from teleport_bench.spec.run import RunSpec, warn_of_users_code
+from teleport_bench.spec.run import RunSpec, check_users_code
 from teleport_bench.suite.items import ClaimSpec, FigureSpec, Item, TableSpec
 from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.stored import to_json
@@ -265,8 +265,11 @@ def forget_changes() -> None:
 def check_runs(suite: Suite) -> None:
     """Make the checks of a suite's runs that need their data or graphs, or raise UserError."""
     # Only these settings decide whether a problem exists and a method supports its graph.
-    keys = ("problem", "nodes", "algorithm", "topology", "active", "weight_decay")
-    distinct = {tuple(getattr(run.spec, key) for key in keys): run for run in suite.all_runs()}
+    keys = ("problem", "nodes", "algorithm", "topology", "active", "weight_decay", "optimizer")
+    distinct = {
+        (*(getattr(run.spec, key) for key in keys), bool(run.spec.away)): run
+        for run in suite.all_runs()
+    }
     for run in with_progress("checking runs", distinct.values()):
         try:
             run.spec.check()
@@ -296,7 +299,7 @@ def _prepare_setup(suite: Suite, meter: Meter, setup: Setup, mode: str) -> Setup
     if any("data" in run.spec.problem for run in suite.all_runs()):
         meter.stage("reading data")
     check_runs(suite)
-    warn_of_users_code(run.spec for run in suite.all_runs())
+    check_users_code(run.spec for run in suite.all_runs())
     code()  # hashes the files as they are now: runs may take hours, in which somebody edits them
     compiled = pick_engine(mode, torch.device(setup.device))
     return dataclasses.replace(setup, compiled=compiled, replaced=frozenset(replaced()))

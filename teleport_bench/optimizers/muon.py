@@ -42,12 +42,12 @@ class Muon(Optimizer):
     For matrices this is torch.optim.Muon with its defaults, except that lambda, the run's
     `weight_decay`, is 0 by default, and that the iteration is not rounded to bfloat16. Torch leaves
     all other tensors to its user. We treat a convolution as a matrix with a row for each output
-    channel, and give vectors, such as biases, to AdamW with its defaults. A problem without layers
-    counts as one vector. As for AdamW, the state has the size of two models.
+    channel, and give vectors, such as biases, to AdamW with its defaults. As for AdamW, the state
+    has the size of two models.
 
-    As Muon's authors do, we also give embeddings and the last layer to AdamW, and so all of a
-    linear model. Another matrix that looks like the head or a table of positions gives a warning:
-    add it to `adamw_layers`.
+    As Muon's authors do, we also give embeddings and the last layer to AdamW. A model without any
+    other matrix is refused. Another matrix that looks like the head or a table of positions gives a
+    warning: add it to `adamw_layers`.
 
     Source: Jordan et al. 2024, https://kellerjordan.github.io/posts/muon/, and
     https://github.com/KellerJordan/Muon.
@@ -91,7 +91,7 @@ class Muon(Optimizer):
     def direction(self, grad: Tensor, kept: Sequence[Tensor], step: Tensor) -> Tensor:
         directions = []
         layers = self.layers
-        matrices = self._choose_matrices(layers)
+        matrices = self.choose_matrices(layers)
         for name, g, m, v in zip(layers.names, *map(layers.split, (grad, *kept)), strict=True):
             if name in matrices:
                 directions.append(self._of_matrices(g, m))
@@ -104,12 +104,22 @@ class Muon(Optimizer):
         if self.adamw_factor == 1:
             return x
         layers = self.layers
-        matrices = self._choose_matrices(layers)
+        matrices = self.choose_matrices(layers)
         parts = zip(layers.names, layers.split(x), strict=True)
         return layers.join([p if name in matrices else self.adamw_factor * p for name, p in parts])
 
-    def _choose_matrices(self, layers: Layers) -> set[str]:
-        """Name the tensors that are orthogonalised, and warn of any that seems not to be hidden."""
+    def choose_matrices(self, layers: Layers) -> set[str]:
+        """Name the tensors that are orthogonalised, and warn of any that seems not to be hidden.
+
+        Args:
+            layers: The tensors of the model.
+
+        Returns:
+            Their names.
+
+        Raises:
+            UserError: If `adamw_layers` has an unknown name, or `hidden_only` leaves no matrix.
+        """
         for name in self.adamw_layers:
             if name not in layers.names:
                 guess = suggest_name(name, layers.names)
@@ -118,6 +128,11 @@ class Muon(Optimizer):
         chosen = set(matrices) - set(self.adamw_layers)
         if self.hidden_only:
             chosen -= {*layers.embeddings, *(layers.last_matrix or matrices[-1:])}
+            if not chosen:
+                remedy = "set hidden_only = false, or use" if matrices else "use"
+                raise UserError(
+                    f"muon finds no hidden matrix in this model, and would be AdamW: {remedy} adamw"
+                )
             if outer := sorted(chosen.intersection(_outer_matrices(layers, matrices))):
                 warnings.warn(
                     f"teleport_bench: muon orthogonalises '{outer[0]}', which looks like the "

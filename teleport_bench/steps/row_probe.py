@@ -63,6 +63,10 @@ class _Values(NamedTuple):
     """The size of the values in the other rows."""
     added: int = 0
     """The number of further rows before the run's own."""
+    is_one_run: bool = False
+    """Whether these belong to the same run, as the rows of other processes do."""
+    has_logs: bool = True
+    """Whether what the step logs is compared too. A log is no communication."""
     past: int = 0
     """The seed of the rounds before `restart`."""
     restart: int | None = None
@@ -82,7 +86,7 @@ class _Values(NamedTuple):
     def draw_shared(self, like: Tensor, seed: int) -> Tensor:
         """Return values that are equal in all rows of a run, such as its step size."""
         values = self._replace(kept=None).draw(like, seed)
-        values[self.added :] = values[-1].clone()
+        values[0 if self.is_one_run else self.added :] = values[-1].clone()
         return values
 
 
@@ -96,14 +100,15 @@ class _RecordedRound(WatchedRound):
         self.arguments: list[object] = []
 
     def _note(self, name: str, arguments: Mapping[str, Any], result: Any) -> Any:
-        self.arguments += [name, *_leaves(arguments, per_run=name == "combine")]
+        if name != "log" or self._values.has_logs:
+            self.arguments += [name, *_leaves(arguments, per_run=name == "combine")]
         kind = operation_of(name).result
         given = {id(memory_of(x)) for x in tensors_in(arguments)}
         new = [x for x in tensors_in(result) if id(memory_of(x)) not in given]
         if kind is Result.NEIGHBOURS:
             new = list(result.values)
         new += tensors_in(arguments.get("momentum"))  # it is updated in place
-        is_shared = kind is Result.STEP_SIZE or arguments.get("shared")
+        is_shared = kind is Result.STEP_SIZE or name == "mean" or arguments.get("shared")
         draw = self._values.draw_shared if is_shared else self._values.draw
         for x in new:
             values = draw(x, next(self._seeds))
@@ -227,21 +232,36 @@ def probe_rows(step: Step, seen: Seen) -> RowFinding | None:
     """
     if not seen.places and of_this_package(step.build().start):
         return None
-    rows, width = seen.shape
+    rows, _ = seen.shape
     trials = [(RowFinding.VARIES, _Values(rows))]
     if rows > 1:
-        trials.append((RowFinding.COUPLES, _Values(rows, kept=0, factor=CONTRAST)))
-        trials.append((RowFinding.COUPLES, _Values(rows, kept=rows - 1, factor=1 / CONTRAST)))
+        for kept, factor in ((0, CONTRAST), (rows - 1, 1 / CONTRAST)):
+            trials.append((RowFinding.COUPLES, _Values(rows, kept, factor, has_logs=False)))
     trials.append((RowFinding.COUNTS, _Values(rows, factor=CONTRAST, added=ADDED_ROWS)))
-    # one more round, since a part of the state is still zero when an operation is first used
-    n_outputs = seen.last_new_round + 3
-    if "n_rounds" in seen.used:
-        n_outputs = min(n_outputs, 1 + step.n_rounds)
     for finding, values in trials:
-        usual, other = (_outputs(step, width, each) for each in (_Values(rows), values))
         try:
-            if not _all_agree(usual, other, values, n_outputs):
+            if not _is_as_usual(step, seen, values):
                 return finding
         except Exception:  # a user's code may raise anything
             return finding if values.added else RowFinding.FAILS
     return None
+
+
+def needs_all_rows(step: Step, seen: Seen) -> bool:
+    """Tell whether a step gives other results if it only gets some of a run's rows."""
+    values = _Values(seen.shape[0], factor=CONTRAST, added=ADDED_ROWS, is_one_run=True)
+    try:
+        return not _is_as_usual(step, seen, values)
+    except Exception:  # a user's code may raise anything
+        return True
+
+
+def _is_as_usual(step: Step, seen: Seen, values: _Values) -> bool:
+    """Whether these values leave the outputs of the unchanged rows as they usually are."""
+    rows, width = seen.shape
+    # one more round, since a part of the state is still zero when an operation is first used
+    n_outputs = seen.last_new_round + 3
+    if "n_rounds" in seen.used:
+        n_outputs = min(n_outputs, 1 + step.n_rounds)
+    usual = _outputs(step, width, _Values(rows, has_logs=values.has_logs))
+    return _all_agree(usual, _outputs(step, width, values), values, n_outputs)

@@ -14,7 +14,7 @@ import torch
 from teleport_bench.algorithms import Algorithm, Round, State
 from teleport_bench.algorithms.origin import is_built_in
 from teleport_bench.compressors import Compressor
-from teleport_bench.core.errors import TeleportRuntimeWarning
+from teleport_bench.core.errors import TeleportRuntimeWarning, UserError
 from teleport_bench.core.layers import Layers
 from teleport_bench.core.registry import of_this_package
 from teleport_bench.mixing import MixingRule
@@ -23,7 +23,7 @@ from teleport_bench.optimizers import Optimizer
 from teleport_bench.steps.dry_run import StandIn
 from teleport_bench.steps.facts import StepFacts, UnknownCostError
 from teleport_bench.steps.rehearsal import PROBED_ROUNDS, Doubt, Rehearsal
-from teleport_bench.steps.row_probe import RowFinding, remembers_values
+from teleport_bench.steps.row_probe import RowFinding, needs_all_rows, remembers_values
 
 PATIENCE = 1024
 """A step that has not used a setting within so many rounds is taken to ignore it."""
@@ -177,14 +177,29 @@ class UsersCode:
         """Whether the first rounds keep changing a variable that outlives the run."""
         return any(facts.first.shared_variable for facts in self._facts.values())
 
-    def cautions(self) -> Iterator[str]:
-        """Describe settings that the step ignores, and variables that outlive a run."""
+    def check_variables(self) -> None:
+        """Raise UserError if the code keeps changing a variable that outlives a run."""
         for name, facts in self._facts.items():
             if variable := facts.first.shared_variable:
-                yield (
+                raise UserError(
                     f"{name} changes {variable}, which all runs in a process share, so a run may "
                     "depend on those before it: keep it in the state, or use r.t"
                 )
+
+    def check_divisible(self) -> None:
+        """Raise UserError unless the rows of the run can be divided among processes."""
+        for name, facts in self._facts.items():
+            finding = facts.row_finding()
+            # Each process seeds the global generators in its own way, which is as good as any.
+            is_counting = finding is RowFinding.COUNTS and not facts.first.draws
+            if finding is RowFinding.COUPLES or (
+                is_counting and needs_all_rows(facts.step, facts.first)
+            ):
+                assert finding
+                raise UserError(f"a process only has its own nodes, but {name} {finding.value}")
+
+    def cautions(self) -> Iterator[str]:
+        """Describe the settings that the step ignores."""
         optimizer = "pass the gradient to r.sgd_step or r.sgd_mix"
         with_buffer = f'{optimizer} with state.get("momentum")'
         remedies = {

@@ -210,7 +210,7 @@ def test_each_run_is_fused_if_it_can_be_and_a_finished_one_keeps_its_form(bench,
         suite = write(text + network)
         done = bench("launch", suite, "--processes", 1, "--out", tmp_path / out, *options)
         assert done.code == 0, done.err
-        records = sorted(Store(tmp_path / out / "tiny").every(), key=lambda r: r.spec["noise"])
+        records = sorted(Store(tmp_path / out / "tiny").every(), key=lambda r: "noise" in r.spec)
         return [record.made.network.form for record in records], " 0 of them" not in done.err
 
     assert launch("new") == (["fused", "simple"], True)

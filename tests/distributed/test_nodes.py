@@ -123,7 +123,7 @@ WITH_LAYERS: list[dict[str, Any]] = [
     {"algorithm": {"name": "streaming_diloco", "delay": 2, "local_share": 0.5}},
     {"algorithm": {"name": "d_cliques", "clique_size": 2}},
     {"algorithm": {"name": "motef", "compressor": "random_k"}},
-    {"algorithm": "dsgd", "optimizer": "muon", "lr": 0.01},
+    {"algorithm": "dsgd", "optimizer": {"name": "muon", "hidden_only": False}, "lr": 0.01},
 ]
 
 
@@ -230,7 +230,9 @@ def test_differences_under_conditions_are_the_simulator_s(
     assert sent_as_simulated(together, a_run("gradient_tracking", **given), 3, "simple")
 
 
-def test_differences_in_an_all_reduce_and_in_the_fused_form(together: Together) -> None:
+def test_differences_in_an_all_reduce_and_in_the_fused_form(
+    together: Together, monkeypatch
+) -> None:
     @ALGORITHMS.register("reduced")
     class Reduced(D2):
         """D^2 by an all-reduce."""
@@ -252,10 +254,10 @@ def test_differences_in_an_all_reduce_and_in_the_fused_form(together: Together) 
     counted = simulate(spec, Network(), [spec.rounds]).total_bytes[0]
     assert sent_as_simulated(together, spec, 5, "simple") == counted
     assert sent_as_simulated(together, spec, 2, "simple")
-    with (
-        pytest.warns(RuntimeWarning, match='does not declare whether it supports form = "fused"'),
-        pytest.raises(UserError, match=r"ends with r\.differences"),
-    ):
+    with pytest.raises(UserError, match='does not declare whether it supports form = "fused"'):
+        sent_as_simulated(together, a_run("moving"), 1, "fused")
+    monkeypatch.setattr(ALGORITHMS["moving"].component, "supports_outages", True)
+    with pytest.raises(UserError, match=r"ends with r\.differences"):
         sent_as_simulated(together, a_run("moving"), 1, "fused")
 
 

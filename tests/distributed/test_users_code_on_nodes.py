@@ -84,3 +84,32 @@ def test_each_process_draws_its_own_seeded_numbers(together: Callable[..., list[
 
     assert consensus(1) == tb.run(spec, "cpu", "off").final("consensus")
     assert consensus(4) == consensus(4) > 1
+
+
+@pytest.mark.filterwarnings("ignore:.*real nodes may end with other results")
+@pytest.mark.parametrize(
+    ("change", "is_refused"),
+    [
+        (lambda g, _: g.mean(0).expand_as(g), True),
+        (lambda g, _: g / len(g), True),
+        (lambda g, r: g / r.mean(g).norm(), True),
+        (lambda g, r: g / r.mean(g).abs().max(), False),
+        (lambda g, r: g * r.step_sizes()[0], False),
+    ],
+)
+def test_a_step_that_needs_the_rows_of_other_processes_is_refused(change, is_refused, together):
+    @tb.ALGORITHMS.register("mine")
+    class Mine(tb.Algorithm):
+        def step(self, state, r):
+            x = state["x"]
+            return {"x": r.sgd_mix(x, change(r.gradient(x), r).contiguous(), None)}
+
+    spec = tb.RunSpec(algorithm="mine", **SHARED)
+    if is_refused:
+        with pytest.raises(tb.UserError, match="a process only has its own nodes"):
+            together(lambda wire: execute(spec, wire), 2)
+    else:
+        first, _ = together(lambda wire: execute(spec, wire), 2)
+        simulated = tb.run(spec, "cpu").curves["consensus"]
+        # real nodes add up a mean in another order
+        assert first.outcomes[0][1].curves["consensus"] == pytest.approx(simulated, rel=1e-5)

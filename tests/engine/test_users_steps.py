@@ -78,6 +78,7 @@ def test_a_step_that_couples_rows_runs_alone(name: str) -> None:
         (lambda g, r: r.combine((1 / len(g), g)), "number or the order"),
         (lambda g, _: g * (torch.arange(len(g))[:, None] > 0), "number or the order"),
         (lambda g, r: g * r.step_sizes()[0], "number or the order"),
+        (lambda g, r: g / r.mean(g).abs().max(), "number or the order"),
         (lambda g, r: g + r.normal(shared=True)[0], "number or the order"),
         (lambda g, _: g + torch.randn_like(g), "global random generator"),
         (lambda g, r: r.combine((random.random(), g)), "global random generator"),
@@ -118,6 +119,14 @@ def test_a_fleet_starts_over_if_a_late_round_is_new(change: Change, reason: str)
 def test_steps_that_treat_each_row_on_its_own_share_a_fleet(change: Change) -> None:
     register_changing_gradients(change)
     assert [record.made.fleet["runs"] for record in tb.run_fleet([spec(), spec(seed=1)])] == [2, 2]
+
+
+@pytest.mark.filterwarnings("ignore:.*one by one")
+def test_a_log_of_all_rows_is_no_communication_and_only_sees_its_own_run() -> None:
+    register_changing_gradients(lambda g, r: r.log("gap", (g - g.mean(0)).norm(dim=1)) or g)
+    assert not spec().resolve().users_code().couples_rows
+    together, _ = tb.run_fleet([spec(), spec(seed=1)])
+    np.testing.assert_equal(together.curves, tb.run(spec()).curves)
 
 
 def test_a_start_that_couples_rows_is_found() -> None:
@@ -245,15 +254,12 @@ def _count_globally(g: Any, r: Any) -> Any:
     return r.combine((1 / CLOCK.t, g))
 
 
-def test_a_global_counter_is_neither_frozen_nor_advanced_by_rehearsals() -> None:
+def test_a_global_counter_is_refused_and_not_advanced_by_rehearsals() -> None:
     register(lambda _, s, r: {"x": r.sgd_mix(s["x"], _count_globally(r.gradient(s["x"]), r), None)})
     CLOCK.t = 0
-    with pytest.warns(tb.TeleportWarning, match="changes Clock.t"):
-        counted = tb.run(spec(rounds=70))
-    assert CLOCK.t == 70
-    tb.ALGORITHMS.restore({k: v for k, v in tb.ALGORITHMS.entries().items() if k != "mine"})
-    register_changing_gradients(lambda g, r: r.combine((1 / (r.t + 1), g)))
-    assert counted.curves == tb.run(spec(rounds=70)).curves
+    with pytest.raises(tb.UserError, match=r"changes Clock\.t.*may depend on those before it"):
+        tb.run(spec())
+    assert CLOCK.t == 0
 
 
 @pytest.mark.parametrize("setting", ["weight_decay", "momentum"])
@@ -327,3 +333,10 @@ def test_affected_records_are_marked(change: Change, runs: int, faults: list[str
     record = record.model_copy(update={"made": made, "curves": record.curves | counted})
     found = faults_of(record, record.id)
     assert all(fault in text for fault, text in zip(faults, found, strict=True))
+
+
+def test_outages_are_refused_until_the_step_declares_them() -> None:
+    register_changing_gradients(lambda g, _: g)
+    away = spec(away={"share": 0.2, "spell": 3})  # a stored one can still be read
+    with pytest.raises(tb.UserError, match="set supports_outages = True if it does"):
+        tb.run(away)

@@ -146,7 +146,7 @@ PARTS = {
     [
         ("body decoder tokens", ["decoder.weight"]),
         ("decoder body tokens", ["decoder.weight"]),
-        ("head body", ["head.weight"]),
+        ("head attention body", ["head.weight"]),
         ("pos_embed tokens attention decoder", ["pos_embed"]),
         ("pos_embed body head tokens", ["head.weight", "pos_embed"]),
         ("tokens attention body head", []),
@@ -169,3 +169,20 @@ def test_hidden_only_names_the_heads_and_tables_that_it_misses(order, missed):
             step()
         assert json.loads(str(caught[0].message).partition("adamw_layers = ")[2]) == missed
     step(adamw_layers=missed)  # any warning is an error
+
+
+@pytest.mark.parametrize(
+    ("problem", "remedy"),
+    [
+        ({"name": "classification", "model": "logistic", "data": "digits"}, "hidden_only = false"),
+        ("quadratic", "use adamw"),
+    ],
+)
+def test_a_model_without_a_hidden_matrix_is_refused_before_training(problem, remedy, tmp_path):
+    run = {"nodes": 2, "problem": problem, "optimizer": "muon", "lr": 0.01, "rounds": 2}
+    spec = tb.RunSpec(algorithm="dsgd", **run)  # a stored one can still be read
+    with pytest.raises(tb.UserError, match=f"no hidden matrix.*{remedy}"):
+        tb.run(spec)
+    methods = [{"algorithm": "dsgd"}, {"algorithm": "dsgd", "optimizer": "sgd", "label": "SGD"}]
+    with pytest.raises(tb.UserError, match="no hidden matrix"):
+        tb.run_suite({"title": "Muon", "run": run, "method": methods}, tmp_path, progress=False)

@@ -1,10 +1,10 @@
 """A step that communicates outside of `r` has unknown bytes and time, which decide nothing."""
 
-import json
 import math
 import re
 
 import pytest
+from pages import page_data
 
 import teleport_bench as tb
 
@@ -45,10 +45,10 @@ def register(communicate=HIDDEN["mean"]):
     [{"run": RUN | {"rounds": "2 s"}}, {"run": RUN | {"rounds": "1 MB"}}, {"equal": "time"}],
     ids=["seconds", "bytes", "equal time"],
 )
-def test_a_budget_of_time_or_bytes_is_refused(name, length):
+def test_a_budget_of_time_or_bytes_is_refused(name, length, tmp_path):
     register(HIDDEN[name])
     with pytest.raises(tb.UserError, match=r"unknown.*outside of r"):
-        tb.run_suite(SUITE | length, progress=False)
+        tb.run_suite(SUITE | length, tmp_path, progress=False)
 
 
 @pytest.mark.parametrize(
@@ -95,12 +95,22 @@ def test_a_report_calls_the_costs_unknown_and_draws_no_line_for_them(tmp_path):
 
     text = page.read_text("utf-8")
     assert "mine, n = 4: 2 of 2 unknown on this axis" in text
-    menus = [json.loads(menu) for menu in re.findall(r'"axes":(\{.*?\})', text)]
-    assert ["bytes_total" in menu for menu in menus] == [True, True, False]
+    lines = page_data(text)["charts"]["rounds"]["panels"][0]["lines"]
+    assert ["bytes_total" in line["other_x"] for line in lines] == [False, True, True]
 
 
-def test_counted_messages_of_the_same_iterates_are_accepted():
+def test_counted_messages_of_the_same_iterates_are_accepted(tmp_path):
     register(lambda y, r: r.mean(y))
-    runs = tb.run_suite(SUITE | {"run": RUN | {"rounds": "1 s"}}, progress=False).runs
+    runs = tb.run_suite(SUITE | {"run": RUN | {"rounds": "1 s"}}, tmp_path, progress=False).runs
     sent = runs.groupby("method")["bytes_total"].mean()
     assert sent["mine"] == sent["All-reduce SGD"] > 0
+
+
+def test_a_decision_by_a_counted_mean_and_a_log_of_all_rows_hide_nothing():
+    def adaptive(y, r):
+        r.log("gap", (y - y.mean(0)).norm(dim=1))
+        return r.mix(y) if r.mean(y.square().sum(1, keepdim=True)).max() > 1 else y
+
+    register(adaptive)
+    record = tb.run(tb.RunSpec(algorithm="mine", **RUN | {"rounds": "10 kB"}))
+    assert 9000 < record.final("bytes_per_node") <= 10_000

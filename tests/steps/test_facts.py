@@ -183,37 +183,35 @@ def is_real(r):
 
 
 @pytest.mark.parametrize("mode", ["off", "auto"])
-def test_a_run_that_differs_from_its_facts_is_counted_as_it_goes(mode):
+def test_a_run_that_differs_from_its_facts_fails(mode):
     def step(state, r):
         y = descend(state, r)
         return {"x": r.mix(y) if "later" in state and is_real(r) else y, "later": y}
 
     register(step, captured=True)
     specs = [a_run(rounds=70, seed=seed, eval_every=1) for seed in (0, 1)]
-    with pytest.warns(tb.TeleportWarning, match="other calls in real rounds"):
+    with pytest.warns(tb.TeleportWarning, match="one by one"):
         records = tb.run_fleet(specs, compile=mode)
     for record in records:
-        assert record.curves["bytes_total"][1:] == [RING * (2 * t + 1) for t in range(70)]
-        assert tb.simulate(record, tb.Network()).total_bytes[-1] == 139 * RING
+        assert record.status == "failed"
+        assert "other calls in real rounds" in record.error
 
 
-@pytest.mark.filterwarnings("ignore:.*other calls in real rounds")
 @pytest.mark.parametrize("killed_at", [3, 8])
-@pytest.mark.parametrize("differs", [False, True])
-def test_the_comparison_survives_a_resume(differs, killed_at, tmp_path, monkeypatch):
+def test_the_comparison_survives_a_resume(killed_at, tmp_path, monkeypatch):
     def interrupt(tick):
         if tick.round == killed_at:
             raise KeyboardInterrupt
 
     monkeypatch.setattr(checkpoint, "EVERY", 0.0)
-    register(gossips_again(lambda r, _: differs and is_real(r)), captured=True)
+    register(gossips_again(lambda *_: False), captured=True)
     runs = [a_run(eval_every=1)]
     with pytest.raises(KeyboardInterrupt):
         Fleet(runs, compiled=True).advance(interrupt, checkpoint.Checkpoint(tmp_path, runs))
     (outcome,) = Fleet(runs, compiled=True).advance(
         checkpoint=checkpoint.Checkpoint(tmp_path, runs)
     )
-    assert outcome.curves["bytes_total"] == [(1 + differs) * RING * t for t in range(11)]
+    assert outcome.curves["bytes_total"] == [RING * t for t in range(11)]
 
 
 def test_a_step_that_agrees_with_its_facts_is_still_replayed():
@@ -290,7 +288,7 @@ def test_a_compressed_tensor_that_is_changed_has_the_full_size(name):
 
 
 @pytest.mark.parametrize("ending", ["none", "average"])
-@pytest.mark.parametrize("when", [lambda *_: True, lambda _, y: y.sum() > 0])
+@pytest.mark.parametrize("when", [lambda *_: True, lambda r, y: r.mean(y).max() > 0])
 def test_only_records_with_other_costs_are_outdated(when, ending):
     register(gossips_again(when))
     record = tb.run(a_run(ending=ending))
@@ -330,7 +328,7 @@ def test_a_step_gets_the_rounds_that_its_budget_pays_for():
     [
         lambda r, _: r.t == r.n_rounds - 1,
         lambda r, _: r.t < r.n_rounds / 2,
-        lambda r, y: y.abs().sum() > r.n_rounds,
+        lambda r, y: r.mean(y).abs().sum() > r.n_rounds,
     ],
 )
 def test_a_budget_is_refused_if_the_costs_depend_on_the_rounds(when):

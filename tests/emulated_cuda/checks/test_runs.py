@@ -40,7 +40,7 @@ def test_algorithms_with_options_that_change_their_messages() -> None:
         {"algorithm": {"name": "demo", "chunk": 8, "keep": 4}},
         {"algorithm": {"name": "streaming_diloco", "delay": 1, "local_share": 0.5}},
         {"algorithm": {"name": "d_cliques", "clique_size": 2}},
-        {"optimizer": "muon"},
+        {"optimizer": {"name": "muon", "hidden_only": False}},
     ],
     ids=str,
 )
