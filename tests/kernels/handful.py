@@ -81,3 +81,6 @@ def wrong(backend: str) -> Iterator[str]:
     for name, mixing in graphs().items():
         if not all(map(torch.equal, mixed(mixing, backend), mixed(mixing, "reference"))):
             yield name
+    x, shift = torch.randn(200, 8), tk.Mixing.from_dense(torch.eye(200).roll(1, 0))
+    if not torch.equal(tk.gossip_mix(x, shift, backend=backend), x.roll(1, 0)):
+        yield "a tall matrix, whose rows are divided"

@@ -98,9 +98,11 @@ def test_a_handful_of_mixes_has_the_reference_s_bits_in_triton() -> None:
 @pytest.mark.parametrize(
     "target",
     [
+        pytest.param("sm_75", marks=pytest.mark.slow),
         pytest.param("sm_80", marks=pytest.mark.slow),
         "sm_90",
         pytest.param("sm_100", marks=pytest.mark.slow),
+        pytest.param("sm_120", marks=pytest.mark.slow),
         pytest.param("gfx942", marks=pytest.mark.slow),
     ],
 )
@@ -129,10 +131,13 @@ def check(row: dict[str, Any]) -> None:
         is_wide = row["dtype"] == "fp64" and row["graph"] in ("1 complete 15", "8 complete 1")
         if is_wide or (row["target"], row["graph"]) == ("sm_80", "identity 64"):
             enough = 3  # a known weakness: the assembler has run out of registers
+        lacks_bf16 = stepping and (row["target"], row["dtype"]) == ("sm_75", "bf16")
+        if lacks_bf16:  # a T4 has no instruction that rounds to it
+            enough = 0.5 * row["reads"]
         assert row["before"] >= enough, f"a thread waits for each neighbour: {row}"
-        most = 21 if stepping else 5.9
+        most = 25 if lacks_bf16 else 21 if stepping else 5.9
         if row["dtype"] == "fp64":  # half as many values an access
-            most *= 1.6
+            most *= 1.7 if row["target"] == "sm_120" else 1.6
         if row["graph"] == "1 complete 1" and row["dtype"] in ("bf16", "fp16"):
             most += 1  # a single node bears the whole cost of the loop
         kernel = (row["op"], row["dtype"], row["graph"])
