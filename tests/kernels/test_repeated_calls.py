@@ -10,6 +10,7 @@ from test_gate import ROWS, VECTORS
 import teleport_kernels as tk
 from teleport_kernels import backends, plans
 from teleport_kernels.backends import cpu
+from teleport_kernels.mixing import MOST_FORMS
 
 pytestmark = pytest.mark.skipif(not cpu.available(), reason="the C++ was not compiled")
 
@@ -184,6 +185,14 @@ def test_mixing_needs_none_of_the_private_names_that_plans_use(change, monkeypat
     for _ in range(2):
         assert torch.equal(tk.gossip_mix(torch.eye(3), mixing), W)
     assert not mixing.plans
+
+
+def test_a_matrix_keeps_the_plans_of_its_latest_shapes_only():
+    mixing, x = tk.Mixing.from_dense(W), torch.ones(3, 2 * MOST_FORMS)
+    for width in range(1, x.shape[1] + 1):
+        tk.gossip_mix(x[:, :width], mixing)
+    assert len(mixing.plans) <= MOST_FORMS
+    assert not cpu.available() or plans.repeat(mixing, (x, *[None] * 6), validate=True) is not None
 
 
 def test_a_plan_from_inference_mode_is_not_used_outside_of_it():

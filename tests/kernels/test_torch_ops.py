@@ -349,4 +349,4 @@ def test_a_compiled_step_takes_a_beta_for_each_row_and_finds_the_matrix(monkeypa
     how = {"backend": "aot_eager", "fullgraph": True}
     assert torch.equal(torch.compile(step, **how)(x, x[:, 0].clone()), expected)
     torch.compile(lambda x: tk.gossip_mix(x, W), **how)(x.requires_grad_()).sum().backward()
-    assert matrices == [W, W, W.plans["transposed"]]
+    assert matrices == [W, W, tk.torch_ops._transposes[W]]

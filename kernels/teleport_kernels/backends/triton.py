@@ -152,9 +152,9 @@ def _cached_launcher(mixing: Mixing, call: Call, *, nesterov: bool) -> Launcher:
     forms = [(t.shape, t.stride(), _is_aligned(t)) if isinstance(t, Tensor) else None for t in call]
     strategy = strategies.forced.get()
     key = strategy, call.x.dtype, in_place(call.x, call.out), nesterov, bool(call.decay), *forms
-    if key not in mixing.plans:
-        mixing.plans[key] = _launcher(mixing, call, strategy, nesterov=nesterov)
-    launcher: Launcher = mixing.plans[key]
+    launcher: Launcher | None = mixing.plans.get(key)
+    if launcher is None:
+        launcher = mixing.plans[key] = _launcher(mixing, call, strategy, nesterov=nesterov)
     return launcher
 
 

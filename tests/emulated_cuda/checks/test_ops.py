@@ -199,6 +199,22 @@ def test_empty_tensors_launch_nothing(op: str, shape: tuple[int, int]) -> None:
     assert counts["triton launches"] == launches
 
 
+@pytest.mark.parametrize("differences", [False, True])
+def test_a_backward_pass_has_the_backend_of_the_context(differences: bool) -> None:
+    mixing = tk.Mixing.from_dense(circulant(6, [0, 1, 3])).to("cuda")
+    x = torch.randn(6, 72, device="cuda", requires_grad=True)
+    launches = counts["triton launches"]
+    with tk.backend("reference"):
+        tk.gossip_mix(x, mixing, differences=differences).sum().backward()
+    assert counts["triton launches"] == launches
+
+
+def test_a_matrix_that_is_on_the_current_device_is_not_moved() -> None:
+    mixing = tk.Mixing.identity(2).to("cuda")
+    assert mixing.to("cuda") is mixing
+    assert mixing.to("cuda:1").to("cuda").device == mixing.device
+
+
 def test_differences_in_place() -> None:
     assert_reference_bits(OPS["differences"], circulant(6, [0, 1, 3]), 72, in_place=True)
 
