@@ -110,12 +110,12 @@ def mix_in_forks() -> None:
     x = torch.randn(8, 50_000)
     mixing = tk.block_diag([tk.Mixing.from_dense(W)] * 2 + [tk.Mixing.identity(2)])
     pooled = torch.empty_like(x)
-    call = cpu.prepare(x, mixing, pooled, pool=2) if cpu.available() else None
+    calls = [cpu.prepare(x, mixing, pooled, pool=pool) for pool in (2, 0) if cpu.available()]
 
     def mixed() -> list[Tensor]:
         out = torch.empty_like(x)
         tk.sgd_mix(x, x, mixing, lr=0.1, out=out)
-        if call:
+        for call in calls:
             pooled[0, 0] = 0
             cpu.function()(ctypes.byref(call))
         return [out, *tk.consensus(x), pooled]

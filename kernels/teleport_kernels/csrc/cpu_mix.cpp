@@ -3,6 +3,7 @@
 #ifndef _WIN32
 #include <dlfcn.h>
 #endif
+#include <unistd.h>
 
 #include "consensus.hpp"
 #include "differences.hpp"
@@ -34,11 +35,15 @@ struct OpenMP {
     }
 };
 
+// The process that may use OpenMP; 0: any. In a fork, OpenMP would wait for its parent's threads.
+int64_t openmp_process = 0;
+
 // Run a loop on torch's own threads. After an operation of torch they keep looking for work for a
 // while, and other threads would have to share the cores with them.
 inline void run_in_openmp(int64_t most, int64_t n, teleport::Pool::Body body, void* context) {
     const OpenMP& openmp = OpenMP::instance();
-    if (most < 2 || !openmp.parallel || !openmp.thread || !openmp.threads)
+    const bool has_openmp = openmp.parallel && openmp.thread && openmp.threads;
+    if (most < 2 || n < 2 || !has_openmp || (openmp_process && openmp_process != getpid()))
         return teleport::run_in_pool(most, n, body, context);
     struct Loop {
         const OpenMP& openmp;
@@ -98,6 +103,29 @@ template <class T, class A> const char* run(const Mix* a, const char* path) {
     return "differences";
 }
 
+// Mix by the named path, or without a name by the one that pays, and return its name. Return null,
+// with nothing written, if the named one cannot compute the mix, or this build lacks the dtype.
+const char* mix_by(const Mix* a, const char* path) {
+    switch (a->dtype) {
+        case 0: return run<float, float>(a, path);
+        case 1: return run<double, double>(a, path);
+        case 2: return run<BF16, float>(a, path);
+#ifdef TK_HALF
+        case 3: return run<_Float16, float>(a, path);
+#endif
+        default: return nullptr;
+    }
+}
+
+// Return the status of a call. An exception that reached Python would end the process.
+template <class Body> int status_of(Body body) {
+    try {
+        return body();
+    } catch (const std::bad_alloc&) {
+        return teleport::NO_MEMORY;
+    }
+}
+
 // Tell whether k numbers are rows of a tensor that has so many. Null stands for its first k rows.
 inline bool are_rows(const int64_t* numbers, int64_t k, int64_t rows) {
     const auto is_row = [rows](int64_t number) { return 0 <= number && number < rows; };
@@ -151,34 +179,34 @@ const char* teleport_kernels_path(int64_t i) {
     return i < int64_t(std::size(paths)) ? paths[i].name : nullptr;
 }
 
-// Mix by the named path, or without a name by the one that pays, and return its name. Return null,
-// with nothing written, if the named one cannot compute the mix, or this build lacks the dtype.
-const char* teleport_kernels_mix_by(const Mix* a, const char* path) {
-    switch (a->dtype) {
-        case 0: return run<float, float>(a, path);
-        case 1: return run<double, double>(a, path);
-        case 2: return run<BF16, float>(a, path);
-#ifdef TK_HALF
-        case 3: return run<_Float16, float>(a, path);
-#endif
-        default: return nullptr;
-    }
+void teleport_kernels_use_openmp_in(int64_t process) { openmp_process = process; }
+
+// Call `mix_by`, and store what it returns.
+int teleport_kernels_mix_by(const Mix* a, const char* path, const char** name) {
+    return status_of([&] {
+        *name = mix_by(a, path);
+        return teleport::DONE;
+    });
 }
 
-// Mix. Return 0, or 1 for a dtype that this build does not know.
-int teleport_kernels_mix(const Mix* a) { return !teleport_kernels_mix_by(a, nullptr); }
+// Mix, and return a Status.
+int teleport_kernels_mix(const Mix* a) {
+    return status_of([&] { return mix_by(a, nullptr) ? teleport::DONE : teleport::UNKNOWN_DTYPE; });
+}
 
 // The same for a plan with other tensors and numbers. Without lr, all rows step by `rate`.
-// Return 2, with nothing written, for an invalid source or target. Threads may share a plan.
+// Nothing is written for an invalid source or target. Threads may share a plan.
 int teleport_kernels_repeat(const Call* call) {
-    const auto [plan, x, out, grad, momentum, lr, source, target, rate, beta, weight_decay] = *call;
-    Mix a = plan->mix;
-    if (!are_rows(source, a.k, plan->x_rows) || !are_rows(target, a.k, plan->out_rows)) return 2;
-    if (!are_distinct(target, a.k, plan->out_rows)) return 2;
-    a.x = x, a.out = out, a.grad = grad, a.momentum = momentum, a.lr = lr;
-    a.source = source, a.target = target, a.beta = beta, a.decay = weight_decay;
-    if (!grad || lr) return teleport_kernels_mix(&a);
-    return a.dtype == 1 ? mix_at_rate<double>(a, rate) : mix_at_rate<float>(a, rate);
+    return status_of([call]() -> int {
+        const auto [plan, x, out, grad, momentum, lr, source, target, rate, beta, weight_decay] = *call;
+        Mix a = plan->mix;
+        const bool exist = are_rows(source, a.k, plan->x_rows) && are_rows(target, a.k, plan->out_rows);
+        if (!exist || !are_distinct(target, a.k, plan->out_rows)) return teleport::INVALID_ROWS;
+        a.x = x, a.out = out, a.grad = grad, a.momentum = momentum, a.lr = lr;
+        a.source = source, a.target = target, a.beta = beta, a.decay = weight_decay;
+        if (!grad || lr) return teleport_kernels_mix(&a);
+        return a.dtype == 1 ? mix_at_rate<double>(a, rate) : mix_at_rate<float>(a, rate);
+    });
 }
 
 void teleport_kernels_advise_huge_pages(void* memory, int64_t bytes) {
@@ -214,14 +242,17 @@ int teleport_kernels_consensus(int64_t dtype, int64_t groups, int64_t width, con
 #define TK_CONSENSUS(T, A)                                                                        \
     consensus<T, A>(groups, width, starts, (const T*)x, stride, (A*)mean, (A*)distance, block,    \
                     tile, int(threads), pool ? teleport::run_in_pool : run_in_openmp)
-    switch (dtype) {
-        case 0: TK_CONSENSUS(float, float); return 0;
-        case 1: TK_CONSENSUS(double, double); return 0;
-        case 2: TK_CONSENSUS(BF16, float); return 0;
+    return status_of([&] {
+        switch (dtype) {
+            case 0: TK_CONSENSUS(float, float); break;
+            case 1: TK_CONSENSUS(double, double); break;
+            case 2: TK_CONSENSUS(BF16, float); break;
 #ifdef TK_HALF
-        case 3: TK_CONSENSUS(_Float16, float); return 0;
+            case 3: TK_CONSENSUS(_Float16, float); break;
 #endif
-        default: return 1;
-    }
+            default: return teleport::UNKNOWN_DTYPE;
+        }
+        return teleport::DONE;
+    });
 }
 }

@@ -37,9 +37,12 @@ struct Mix {
     const double* betas;    // (k): each row's own beta; null: all have `beta`
 };
 
+// What the library's functions return. Python mirrors it in backends/cpu.py.
+enum Status { DONE, UNKNOWN_DTYPE, INVALID_ROWS, NO_MEMORY };
+
 struct Mixer {
     Run run;  // a loop on the threads that mix
-    int (*mix)(const Mix*);
+    int (*mix)(const Mix*);  // returns a Status
     // A float32 mix without source and target in two passes over rows: `step` writes the y of some
     // rows, and `sum` the results of rows whose neighbours have their y. y is aligned memory of
     // `space` bytes, as many for each row. Without a gradient, a row's y is a copy of its x.

@@ -15,6 +15,7 @@
 #include <condition_variable>
 #include <cstdint>
 #include <mutex>
+#include <new>
 #include <thread>
 
 #include <pthread.h>
@@ -72,8 +73,9 @@ class Pool {
     std::condition_variable wake;
     int64_t threads = 1;
 
-    // Work on the thread's own share, then on pieces of others.
-    void work(int64_t thread, int64_t most) {
+    // Work on the thread's own share, then on pieces of others. An exception must not leave a loop
+    // on which others still work.
+    void work(int64_t thread, int64_t most) noexcept {
         int64_t count = 0;
         for (int64_t s = 0; s < most; ++s)
             for (int64_t i; (i = shares[(thread + s) % most].claim(thread, s == 0)) >= 0; ++count)
@@ -146,16 +148,23 @@ inline void run_in_pool(int64_t most, int64_t n, Pool::Body body, void* context)
 }
 
 // Call body(thread, first, last) for ranges that cover 0 .. n - 1, a few for each thread.
+// If one of them gets no memory, std::bad_alloc is thrown here, after the others have ended.
 template <class Body> void in_pieces(Run run, int64_t threads, int64_t n, Body body) {
     struct Loop {
         Body& body;
         int64_t n, pieces;
+        std::atomic<bool> lacks_memory{false};
     } loop{body, n, n < 4 * threads ? n : threads == 1 ? 1 : 4 * threads};
     const auto piece = [](void* context, int64_t i, int64_t thread) {
-        const Loop& l = *static_cast<Loop*>(context);
-        l.body(thread, l.n * i / l.pieces, l.n * (i + 1) / l.pieces);
+        Loop& l = *static_cast<Loop*>(context);
+        try {
+            l.body(thread, l.n * i / l.pieces, l.n * (i + 1) / l.pieces);
+        } catch (const std::bad_alloc&) {
+            l.lacks_memory = true;
+        }
     };
     run(threads, loop.pieces, piece, &loop);
+    if (loop.lacks_memory) throw std::bad_alloc();
 }
 
 }  // namespace teleport

@@ -28,6 +28,8 @@ template <class Use> [[gnu::noinline]] static char* scratch(size_t bytes) {
             return key;
         }();
         ::operator delete(kept.data, line);
+        kept = {};  // in case the new memory is refused
+        pthread_setspecific(owner, nullptr);
         kept.data = (char*)::operator new(bytes, line);
         kept.bytes = bytes;
         pthread_setspecific(owner, kept.data);

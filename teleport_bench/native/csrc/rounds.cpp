@@ -364,9 +364,9 @@ void teleport_forget(Tape* tape) { delete tape; }
 
 // Make the calls first .. last - 1. copies: are made before, in no phase. seconds: receives the time by
 // phase. ends: if not null, calls are made one by one, and it receives when each ended, in seconds
-// from the start.
-void teleport_replay(Tape* tape, const Copy* copies, int64_t n_copies, int64_t first, int64_t last,
-                     double* seconds, double* ends) {
+// from the start. Returns a Status.
+int teleport_replay(Tape* tape, const Copy* copies, int64_t n_copies, int64_t first, int64_t last,
+                    double* seconds, double* ends) try {
     for (int64_t i = 0; i < n_copies; ++i) teleport_copy(copies + i);
     if (tape->groups && !ends) {
         if (tape->moves) need_anew(tape, first, last);
@@ -374,7 +374,7 @@ void teleport_replay(Tape* tape, const Copy* copies, int64_t n_copies, int64_t f
         const std::vector<Stage> stages = tape->stages_of(first, last);
         tape->groups->make(mixer->run, stages.data(), int64_t(stages.size()), shared, tape->shared,
                            seconds);
-        return;
+        return DONE;
     }
     const auto start = Clock::now();
     auto began = start;
@@ -388,11 +388,19 @@ void teleport_replay(Tape* tape, const Copy* copies, int64_t n_copies, int64_t f
         const Call& call = tape->calls[i];
         const Tiled tiled = tape->tiled(i, most);
         n = std::max<int64_t>(1, tiled.size());
-        n > 1 ? tiled.make() : call.run(call.arguments);
+        if (n > 1)
+            tiled.make();
+        else if (const Mix* const mix = tape->of(mixer->mix, i); !mix)
+            call.run(call.arguments);
+        else if (const int status = mixer->mix(mix))
+            return status;
         const auto now = Clock::now();
         seconds[call.phase] += between(began, now);
         if (ends) ends[i - first] = between(start, now);
         began = now;
     }
+    return DONE;
+} catch (const std::bad_alloc&) {
+    return NO_MEMORY;
 }
 }
