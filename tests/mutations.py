@@ -310,8 +310,8 @@ MUTATIONS = [
     Mutation(
         "the mean is summed in the dtype of the result",
         f"{KERNELS}/csrc/consensus.hpp",
-        "m[c] = m[c] + r[c];",
-        "m[c] = A(m[c] + r[c]);",
+        "TK_EACH(p, PARTS) s[p] = s[p] + v[p];",
+        "TK_EACH(p, PARTS) TK_EACH(i, V / PARTS) s[p][i] = A(s[p][i] + v[p][i]);",
         "kernels/test_differences.py",
     ),
     Mutation(
