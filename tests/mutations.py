@@ -250,8 +250,8 @@ MUTATIONS = [
     Mutation(
         "the step takes the momentum of the round before",
         CPU,
-        "d = nesterov ? d + beta * after : after;",
-        "d = nesterov ? after : (after - d) / beta;",
+        "TK_EACH(r, M) d[r] = after[r];",
+        "TK_EACH(r, M) d[r] = (after[r] - d[r]) / beta;",
     ),
     Mutation(
         "columns of two registers take the step twice",

@@ -98,8 +98,10 @@ template <class T, class A> Pass<T, A> pass(const Mix* a) {
 
 template <class T, class A> const char* run(const Mix* a, const char* path) {
     if (!a->width || !a->k) return "empty";
-    if (!a->differences) return Paths<T, A>::run(pass<T, A>(a), path);
-    differences(pass<T, A>(a));
+    const Pass<T, A> p = pass<T, A>(a);
+    if (!a->differences) return Paths<T, A>::run(p, path);
+    // These have only one path, so any name forces it.
+    differences(path ? p : p.on(Paths<T, A>::threads_of_tiles(p)));
     return "differences";
 }
 

@@ -35,6 +35,8 @@ namespace {  // of the one library that includes this, so that all of it can be 
 #define TK_INLINE __attribute__((always_inline)) inline
 // Unroll a loop over an array of registers before the compiler decides to keep that in memory.
 #define TK_UNROLL _Pragma("GCC unroll 16")
+// Such a loop, of r over 0 .. M - 1.
+#define TK_EACH(r, M) TK_UNROLL for (int r = 0; r < M; ++r)
 template <class A> struct Wide {
     typedef A Vector __attribute__((vector_size(TK_BYTES), may_alias));
     static constexpr int64_t size = TK_BYTES / sizeof(A);
