@@ -18,7 +18,7 @@ def test_the_page_warns_of_runs_with_different_code_or_data(hand):
         content = records[key].model_dump()
         commit = "ab"[i % 2] * 40
         content["made"]["code"] = {"version": "1", "commit": commit, "dirty": i == 1}
-        content["problem"]["data"] = {"name": "x", "sha256": str(i % 2)}
+        content["problem"]["data"] = {"name": "x", "sha256": str(content["spec"]["seed"])}
         records[key] = Record.model_validate(content)
     page = build(suite, records)[1]["index.html"].decode()
     for words in (
@@ -54,7 +54,10 @@ def test_in_a_checkout_the_sources_count_and_not_the_version(hand, code, differi
     [
         (lambda c: c["made"]["code"].update(commit="b" * 40), "different commits"),
         (lambda c: c["made"]["code"].update(dirty=True), "with and without uncommitted changes"),
-        (lambda c: c["made"]["code"].update(plugins={"mine.py": "1"}), "versions of plugins"),
+        (
+            lambda c: c["made"]["code"].update(plugins={"mine.py": "1"}, own=[]),
+            "versions of plugins",
+        ),
         (lambda c: c["problem"].update(data={"name": "x", "sha256": "0"}), "versions of the data"),
     ],
 )
