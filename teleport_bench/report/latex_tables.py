@@ -12,7 +12,8 @@ from typing import NamedTuple
 from teleport_bench.report.latex import LOWERED, RAISED, THIN, Formula, latex
 
 PAGE = 520  # a taller `tabular` continues in another one, in points
-TEXT_HEIGHT = 630  # what 9 inches leave beside a short caption, in points
+MIN_PAGE = 150  # the least that a long caption leaves of that
+TEXT_HEIGHT = 630  # what 9 inches leave beside the space around a caption, in points
 GAP = 1.5  # between two blocks of rows, in points
 RULES = 20  # the height of a table's rules with the space around them, in points
 
@@ -72,8 +73,8 @@ class Typeset(NamedTuple):
         return "\n".join([setup, "\n\\par\\medskip\\noindent\n".join(parts or self.parts) + "}"])
 
 
-def typeset(grids: Sequence[Grid], points: float) -> Typeset:
-    """Set grids within a width, if their columns allow it.
+def typeset(grids: Sequence[Grid], points: float, caption: Sequence[str] = ()) -> Typeset:
+    """Set grids within a width, if their columns allow it, and below a caption on each page.
 
     Cells that are too wide even in the smallest size are wrapped. Columns that still do not fit
     continue in another table below, unless they show one metric.
@@ -83,9 +84,12 @@ def typeset(grids: Sequence[Grid], points: float) -> Typeset:
         is_tall = each.height > TEXT_HEIGHT
         return max(each.width, points), len(each.parts) > len(grids), is_tall, each.n_wrapped > 0
 
+    # A caption has letters of 10 points, on lines of 12.
+    n_lines = _count_lines(" ".join(caption), points / 10)
+    page = max(MIN_PAGE, min(PAGE, TEXT_HEIGHT - 12 * n_lines))
     tried = []
     for size in SIZES:
-        tried.append(_typeset_in(size, grids, points))
+        tried.append(_typeset_in(size, grids, points, page))
         if faults(tried[-1]) == (points, False, False, False):
             break
     return min(tried, key=faults)
@@ -124,7 +128,7 @@ def without_repeats(rows: Sequence[Sequence[str]], blocks: int) -> list[list[str
     return shown
 
 
-def _typeset_in(size: Size, grids: Sequence[Grid], points: float) -> Typeset:
+def _typeset_in(size: Size, grids: Sequence[Grid], points: float, page: float) -> Typeset:
     """Divide the columns and rows of grids among `tabular` environments."""
     parts = []
     width = height = 0.0
@@ -141,7 +145,9 @@ def _typeset_in(size: Size, grids: Sequence[Grid], points: float) -> Typeset:
             spaces = 2 * size.space * (len(shown) - 1)
             widths = _shrink_columns(shown, narrowest, unwrapped, points - spaces)
             heights = [_height(grid, r, widths, size) for r in range(len(grid.rows))]
-            pages = _pages(grid, heights, PAGE - RULES - 3 * size.line)
+            n_head_lines = max(_count_lines(grid.heads[i], widths[i] / size.em) for i in shown)
+            head = RULES + size.line * max(3, n_head_lines + any(grid.groups))
+            pages = _pages(grid, heights, page - head)
             parts += [_tabular(grid, rows, widths, size) for rows in pages]
             width = max(width, sum(widths.values()) + spaces)
             height += sum(heights) + len(pages) * (RULES + 2 * size.line)
@@ -152,12 +158,12 @@ def _typeset_in(size: Size, grids: Sequence[Grid], points: float) -> Typeset:
 
 def _column_widths(grid: Grid, size: Size) -> tuple[list[float], list[float]]:
     """Return the widths of the columns with and without wrapped cells; headings always wrap."""
-    narrowest = [size.em * _unbreakable_width(head) for head in grid.heads]
+    narrowest = [size.em * max(_word_widths(head)) for head in grid.heads]
     unwrapped = [*narrowest]
     for r, row in enumerate(grid.rows):
         for i, cell in enumerate(row):
             em = _em(grid, r, i, size)
-            narrowest[i] = max(narrowest[i], em * _unbreakable_width(cell))
+            narrowest[i] = max(narrowest[i], em * max(_word_widths(cell)))
             unwrapped[i] = max(unwrapped[i], em * _width(cell))
     return narrowest, unwrapped
 
@@ -226,9 +232,23 @@ def _begins_block(grid: Grid, r: int) -> bool:
 
 def _height(grid: Grid, r: int, widths: Mapping[int, float], size: Size) -> float:
     """Estimate the height of a row, with the space above it."""
-    fill = max(_em(grid, r, i, size) * _width(grid.rows[r][i]) / (widths[i] + 0.01) for i in widths)
-    n_lines = 1 if fill <= 1 else math.ceil(1.1 * fill)  # wrapped lines are not full
+    row = grid.rows[r]
+    n_lines = max(_count_lines(row[i], widths[i] / _em(grid, r, i, size)) for i in widths)
     return size.line * n_lines + GAP * (_begins_block(grid, r) or n_lines > 1)
+
+
+def _count_lines(text: str, room: float) -> int:
+    """Return the number of lines that a text takes in a box of a width in em."""
+    if _width(text) <= room + 0.01:
+        return 1
+    n_lines = 0
+    filled = math.inf
+    for width in _word_widths(text):
+        filled += WIDTHS[" "] + width
+        if filled > room:
+            n_lines += 1
+            filled = width
+    return n_lines
 
 
 def _pages(grid: Grid, heights: Sequence[float], room: float) -> list[list[int]]:
@@ -305,14 +325,14 @@ def _cell(text: str, width: float, place: str, em: float) -> str:
 
 
 @functools.lru_cache(maxsize=10_000, typed=True)
-def _unbreakable_width(text: str) -> float:
-    """Return the width of the longest part of a text that LaTeX does not break."""
+def _word_widths(text: str) -> tuple[float, ...]:
+    """Return the widths of the parts of a text that LaTeX does not break, in em."""
     if isinstance(text, Formula):
-        return max(map(_width, re.split(r"(?<= \+) ", text)))
+        return tuple(map(_width, re.split(r"(?<= \+) ", text)))
     glued = re.sub(
         r" (?=[±−=≥≤<>*%]|\+ )|(?<=[±−=≥≤<>]) ", "\u00a0", re.sub(r"[ \t\n]+", " ", text)
     )
-    return max(map(_width, re.split(r" |(?<=[a-z]{3}[-_])(?=[a-z]{3})", glued)))
+    return tuple(map(_width, re.split(r" |(?<=[a-z]{3}[-_])(?=[a-z]{3})", glued)))
 
 
 WIDTHS = {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import re
 import shutil
 import subprocess
@@ -16,7 +17,7 @@ from teleport_bench.report.table import Table
 
 RESULTS = Path(__file__).parents[2] / "results"
 DOCUMENT = r"""\documentclass{article}
-\usepackage[paperwidth=20cm, paperheight=29cm, textwidth=%dpt, textheight=26cm]{geometry}
+\usepackage[paperwidth=20cm, paperheight=29cm, textwidth=%dpt, textheight=%s]{geometry}
 \usepackage{booktabs}
 \setlength{\parindent}{0pt}\hfuzz=0.1pt
 \begin{document}
@@ -33,13 +34,13 @@ def read(path: Path) -> Table:
     return Table(path.stem, path.stem, heads, heads, rows, texts=texts)
 
 
-def compiled(folder: Path, tables: dict[str, str], points: int) -> dict[str, str]:
+def compiled(folder: Path, tables: dict[str, str], points: int, height="26cm") -> dict[str, str]:
     """Set tables with pdflatex on a page each, and return its errors by name, for tables that are
-    too wide or not valid LaTeX."""
+    too large or not valid LaTeX."""
     body = "\n".join(
         f"\\typeout{{TABLE {name}}}\n{text}\n\\clearpage" for name, text in tables.items()
     )
-    (folder / "all.tex").write_text(DOCUMENT % (points, body), "utf-8")
+    (folder / "all.tex").write_text(DOCUMENT % (points, height, body), "utf-8")
     command = ["pdflatex", "-interaction=nonstopmode", "all.tex"]
     done = subprocess.run(command, cwd=folder, capture_output=True, check=False)
     log = re.split(r"TABLE (.*)\n", done.stdout.decode("latin-1"))
@@ -47,7 +48,7 @@ def compiled(folder: Path, tables: dict[str, str], points: int) -> dict[str, str
     return {
         name: found[0]
         for name, text in zip(log[1::2], log[2::2], strict=True)
-        if (found := re.search(r"Overfull \\hbox.*|! .*\n.*\n.*|Overfull \\vbox.*", text))
+        if (found := re.search(r"Overfull \\[hv]box.*|Float too large.*|! .*\n.*\n.*", text))
     }
 
 
@@ -89,6 +90,20 @@ def test_every_committed_table_fits_its_column_in_latex(points: int, tmp_path) -
     tables = {p.relative_to(RESULTS).as_posix(): read(p).latex(points) for p in files}
     assert len(tables) > 70
     assert compiled(tmp_path, tables, points) == {}, "see"
+
+
+def test_floats_with_long_captions_and_wrapped_cells_fit_a_page_of_nine_inches(tmp_path) -> None:
+    if not shutil.which("pdflatex"):
+        pytest.skip("no pdflatex on this machine")
+    tables = {}
+    for path in sorted(RESULTS.glob("paper/*/tables/*.md")):
+        caption = "A run reaches a value at the first evaluation that is at least as good. " * 15
+        table = dataclasses.replace(read(path), caption=caption)
+        tables[f"{path.parts[-3]}/{path.stem}"] = table.latex_float()
+    assert len(tables) > 30
+    errors = compiled(tmp_path, tables, 397, "9in")
+    # Without the groups of their headings, a few of these tables need both columns of a paper.
+    assert {name: text for name, text in errors.items() if "hbox" not in text} == {}
 
 
 @pytest.mark.parametrize("label", ["<b>A</b>", "<i>k</i>=4", "A <p> B"])
