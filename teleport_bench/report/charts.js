@@ -77,7 +77,7 @@ function tracesOf(line, method, panel, { isCurve, together }) {
       color: method.colour, opacity: 1, line: { width: 0 }, symbol: each((i) => (line.low[i] === null ? `${symbol}-open` : symbol)),
       size: points.map((_, n) => (method.marker && n % every === 0 ? 7 : 0)),
     },
-    hoverinfo: "text", hovertext: each((i) => tooltip(line, i, method, panel, together)),
+    hoverinfo: together ? "x+text" : "text", hovertext: each((i) => tooltip(line, i, method, panel, together)),
   };
   if (line.texts?.length) Object.assign(trace, { mode: "markers", marker: { ...trace.marker, size: 9 } });
   if (shown.every((i) => line.low[i] === line.high[i])) return [trace];
