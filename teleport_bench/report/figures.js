@@ -4,8 +4,8 @@
 // Controls, legend and plot of one figure. The address has its choices as NAME.KEY.
 class View {
   // `describe` returns the chart for the present choices, with all of its methods.
-  constructor(figure, name, describe) {
-    Object.assign(this, { figure, name, describe, updates: [] });
+  constructor(figure, describe) {
+    Object.assign(this, { figure, name: figure.id, describe, updates: [] });
     this.controls = element("div", { class: "controls" });
     this.legend = element("div", { class: "legend", role: "group", "aria-label": "Methods shown" });
     this.plot = element("div", { class: "plot", role: "img" });
@@ -140,7 +140,7 @@ function onAxis(panel, name, axis, methods) {
 }
 
 function makeFigure(name, chart) {
-  const view = new View(document.getElementById(name), name, () => {
+  const view = new View(document.getElementById(name), () => {
     if (x() === chart.x) return chart;
     return { ...chart, panels: chart.panels.map((panel, group) => onAxis(panel, x(), { ...chart.axes[x()], group }, chart.methods)) };
   });
@@ -153,7 +153,7 @@ function makeFigure(name, chart) {
 const EACH = "*"; // the choice of a panel for each value of a setting
 const MAX_PANELS = 36;
 
-function makeExplorer(name, explorer) {
+function makeExplorer(explorer) {
   const { curves, settings, metrics, axes, methods } = explorer;
   const curvesAt = (values) => curves.filter(({ at }) => at.every((value, i) => value === null || value === values[i]));
   function panelAt(values, n) {
@@ -164,7 +164,7 @@ function makeExplorer(name, explorer) {
     const title = values.map((value, i) => settings[i].phrases[value]).join(", ");
     return onAxis({ title, y: { ...metrics[y], group: n }, lines, notes, targets: [] }, x(), { ...axes[x()], group: n }, methods);
   }
-  const view = new View(document.getElementById("explorer."), name, () => {
+  const view = new View(document.getElementById("any.curve"), () => {
     let places = [[]];
     settings.forEach(({ titles }, i) => {
       const values = choices[i]() === EACH ? [...titles.keys()] : [titles.indexOf(choices[i]())];
@@ -194,7 +194,7 @@ window.ready = (async () => {
   const [{ charts, explorer }, plotly] = await Promise.all([unpack("data").then(JSON.parse), unpack("plotly")]);
   document.head.append(element("script", {}, plotly));
   const drawable = Object.entries(charts).filter(([, chart]) => chart.panels.some((panel) => panel.lines.length));
-  const all = [...drawable.map(([name, chart]) => makeFigure(name, chart)), ...(explorer ? [makeExplorer("explorer" in charts ? "explorer~" : "explorer", explorer)] : [])];
+  const all = [...drawable.map(([name, chart]) => makeFigure(name, chart)), ...(explorer ? [makeExplorer(explorer)] : [])];
   for (const view of all) {
     view.prepare();
     views.push(() => view.show());

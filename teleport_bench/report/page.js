@@ -24,9 +24,7 @@ function remember(place, choices) {
   history.replaceState(null, "", addressOf(anchor));
 }
 function goToAnchor() {
-  const target = [...document.querySelectorAll("[id]")].find((each) => encodeURI(each.id) === anchor || each.id === anchor);
-  target?.scrollIntoView();
-  return target;
+  document.getElementById(anchor)?.scrollIntoView();
 }
 readAddress();
 addEventListener("hashchange", () => {
@@ -34,12 +32,13 @@ addEventListener("hashchange", () => {
   for (const show of views) show();
   goToAnchor();
 });
-// Links within the page keep the choices.
+// Links within the page keep the choices, unless they bring their own.
 document.addEventListener("click", (event) => {
   const link = event.target.closest('a[href^="#"]');
   if (!link) return;
   event.preventDefault();
-  location.hash = addressOf(link.getAttribute("href").slice(1));
+  const address = link.getAttribute("href");
+  location.hash = address.includes("?") ? address : addressOf(address.slice(1));
   readAddress();
   goToAnchor();
 });

@@ -1,10 +1,12 @@
 """The page in a browser: what can be clicked works, and what is shown is right and can be read."""
 
+import json
 import re
 import shutil
 import statistics
 import time
 import xml.etree.ElementTree as ET
+from pathlib import Path
 
 import browsers
 import pytest
@@ -15,6 +17,7 @@ from teleport_bench.report.build import build
 from teleport_bench.report.folders import open_report
 from teleport_bench.report.items import figures
 from teleport_bench.report.results import Results
+from teleport_bench.suite import published
 
 GAP = "objective_gap"
 TOKENS = "TELEPORTATION, k=1"
@@ -33,7 +36,11 @@ SOURCE = {
         {"name": "cost", "y": GAP, "x": "gradients", "where": {"topology": "ring"}},
     ],
 }
-EXPLORER = '[id="explorer."]'
+CLAIM = {"name": "closer", "text": "D-SGD agrees.", "source": "assumed", "assumed": "All of it."}
+SOURCE["claim"] = [
+    CLAIM | {"metric": "consensus", "better": "D-SGD", "than": TOKENS, "where": {"nodes": 8}}
+]
+EXPLORER = '[id="any.curve"]'
 
 
 @pytest.fixture(scope="module")
@@ -199,6 +206,37 @@ def test_the_explorer_shows_any_curve_of_the_records(reader, page, results):
     assert reader.texts(f"{EXPLORER} .annotation") == ["n = 4, star", "n = 8, star"]
 
 
+def test_a_claim_without_a_figure_leads_to_its_curves_in_the_explorer(reader, page):
+    reader.open(page).find('.result a[href*="?"]').click()
+    reader.wait(lambda: reader.texts(f"{EXPLORER} .annotation")[0].startswith("n = 8"))
+    assert reader.find(f"{EXPLORER} [name=y]").get_property("value") == "consensus"
+
+
+def test_in_an_empty_folder_a_report_of_several_suites_ends_with_their_overview(
+    reader, bench, results, tmp_path, monkeypatch
+):
+    """The small suite stands for two of those whose records come with the package."""
+    names = ["paper/fig2", "paper/fig4"]
+    for name in names:
+        folder = shutil.copytree(results, tmp_path / "published" / name)
+        stored = json.loads((folder / "suite.json").read_text("utf-8"))
+        (folder / "suite.json").write_text(json.dumps(stored | {"name": name}), "utf-8")
+    monkeypatch.setattr(published, "published_folder", lambda: tmp_path / "published")
+    monkeypatch.chdir(tmp_path)
+    last = bench("report", "paper").out.splitlines()[-1]
+    assert last == f"The overview: {Path('results', 'index.html')}"
+    assert bench("report", "--index", "results").code == 0
+
+    reader.open(tmp_path / "results" / "index.html")
+    for name in names:
+        reader.find(f'.card[id="{name}"]').click()
+        reader.wait(lambda: reader.texts("h1") == ["Curves"])
+        assert reader.driver.current_url.endswith(f"results/{name}/index.html")
+        reader.find("nav a").click()
+        reader.wait(lambda: reader.texts("h1") == ["Results"])
+    reader.wait(lambda: reader.ask("return [...document.images].every((e) => e.naturalWidth)"))
+
+
 def test_an_address_is_followed_in_a_tab_that_shows_the_page(reader, page):
     def choices():
         return reader.ask("""return [document.querySelector("#curves select").value,
@@ -211,7 +249,7 @@ def test_an_address_is_followed_in_a_tab_that_shows_the_page(reader, page):
     assert "D-SGD" not in lines(reader, "#curves")
     reader.find('nav [href="#tables."]').click()
     assert reader.driver.current_url.endswith("#tables.?curves.x=epochs&curves.off=0&gap.sort=2-")
-    reader.driver.get(f"{page.as_uri()}#curves?curves.x=__proto__&gap.sort=99&explorer.y=%3Cb")
+    reader.driver.get(f"{page.as_uri()}#curves?curves.x=__proto__&gap.sort=99&any.curve.y=%3Cb")
     reader.wait(lambda: choices() == ["rounds", "true", 0])
     assert len(lines(reader, "#curves")) == 3
 

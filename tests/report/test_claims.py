@@ -2,18 +2,19 @@
 
 import json
 import math
+import re
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from pages import csv_rows
+from pages import ONE_FIGURE, csv_rows
 
 from teleport_bench import UserError
 from teleport_bench.analysis.simulate import simulate
 from teleport_bench.analysis.tune import choose
 from teleport_bench.conditions.network import Network
 from teleport_bench.core.metrics import METRICS
-from teleport_bench.report.build import build
+from teleport_bench.report.build import build, result_sentence
 from teleport_bench.report.folders import write
 from teleport_bench.report.items.claim_tables import case_table, summary
 from teleport_bench.report.items.claims import cost_to_reach, judge, largest_drop
@@ -691,7 +692,30 @@ def test_claims_are_written_in_every_form(claim):
     assert '<span class="verdict good">holds</span><br>TELEPORTATION has a lower gap' in page
     assert "This claim is ours, not the paper's." in page
     assert '<p class="tag assumed"><b>assumed</b> the objective</p>' in page
-    assert '<a href="claims.json">' in page
+    assert '<a href="claims.json" download>' in page
+
+
+def test_a_second_verdict_on_a_paper_s_sentence_says_that_the_test_is_ours(claim):
+    def edit(source):
+        source["claim"].append(CLAIM | {"name": "again", "where": {"nodes": 4}})
+
+    tables, _ = build(*claim(gap(0.5), edit, source="paper", section="Section 5"))
+    assert [line.partition(":")[0] for line in result_sentence(tables).splitlines()[:2]] == [
+        "Holds in all 4 cases",
+        "Holds in both cases; our own test, not the paper's",
+    ]
+
+
+def test_a_claim_links_to_the_figure_with_its_metric_and_both_methods(claim):
+    def edit(source):
+        source["figure"] = [
+            ONE_FIGURE | {"name": "other-metric", "y": "consensus"},
+            ONE_FIGURE | {"name": "one-side", "methods": ["D-SGD"]},
+            ONE_FIGURE | {"name": "right"},
+        ]
+
+    page = build(*claim(gap(0.5), edit))[1]["index.html"].decode()
+    assert re.findall(r'href="([^"]*)">Figure<', page) == ["#right"] * 2  # at the top, and below
 
 
 def test_claims_as_json_have_every_number(claim):

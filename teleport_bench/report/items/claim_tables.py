@@ -26,6 +26,8 @@ from teleport_bench.suite.toml import SourceMap, check_plain
 BEST_CASE = "the best case is "
 """The words that introduce the deciding case of a claim such as "up to ten times faster"."""
 
+UNCERTAIN = "settings uncertain"  # follows a verdict that other tuning seeds might have changed
+
 COUNTED = {
     "contradicted": "contradicted in some",
     "not reproduced": "not reproduced in some",
@@ -82,7 +84,7 @@ def _verdict_row(verdict: Verdict) -> dict[str, Cell]:
         "claim": claim.name,
         "sentence": claim.sentence,
         "source": ", ".join(filter(None, [claim.origin, claim.section])),
-        "verdict": verdict.verdict + ("; settings uncertain" if verdict.fragile else ""),
+        "verdict": "; ".join([verdict.verdict, *[UNCERTAIN] * verdict.fragile]),
         "cases": len(verdict.cases),
         "worst": f"{prefix}{deciding.name}: {numbers}",
     }
@@ -375,6 +377,11 @@ def stored_verdict(claim: Mapping[str, Any]) -> str:
     )
 
 
+def counted_as(verdict: str) -> str:
+    """Return the key of `COUNTED` under which a `stored_verdict` is counted."""
+    return next(state for state in COUNTED if state in verdict)
+
+
 def summary(folders: Sequence[Path]) -> Table:
     """Count the claims of several suites by their verdicts.
 
@@ -400,8 +407,7 @@ def summary(folders: Sequence[Path]) -> Table:
             counts: Counter[str] = Counter()
             for claim in content["claims"]:
                 verdict = stored_verdict(claim)
-                column = next(state for state in COUNTED if state in verdict)
-                counts[column] += 1
+                counts[counted_as(verdict)] += 1
                 if claim["reason"]:
                     notes.append(f"{name}, {claim['name']}: {verdict}: {claim['reason']}.")
         except FileNotFoundError:

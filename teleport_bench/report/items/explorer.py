@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from teleport_bench.core.metrics import AXIS_LABELS, METRICS, NOT_EVALUATED
@@ -18,6 +18,8 @@ from teleport_bench.suite.items import FigureSpec
 from teleport_bench.suite.roles import GRAPH, overlaps
 from teleport_bench.suite.settings import RECORDED
 
+ANCHOR = "any.curve"  # no item of a suite has a dot in its name; figures.js knows both of these
+EACH = "*"  # the choice of a panel for each value of a setting
 IN_PERCENT = ("test_accuracy", "validation_accuracy")  # how the names of such metrics begin
 
 
@@ -41,6 +43,8 @@ class Curves(NamedTuple):
     """Its line in each metric; none unless all of its seeds have finished."""
     notes: Sequence[str]
     """Why it has no lines."""
+    seed_group: Hashable
+    """That of its runs."""
 
 
 class Explorer(NamedTuple):
@@ -67,13 +71,14 @@ def explorer_of(results: Results) -> Explorer | None:
     values = {key: _values(view.reported, key) for key in unnamed_axes(view.runs)}
     keys = [key for key in values if values[key]]
     curves = []
-    for runs in grouped(view.reported, lambda run: run.seed_group).values():
+    for group, runs in grouped(view.reported, lambda run: run.seed_group).items():
         label = runs[0].label
         points = {name: figures.points(runs, spec, look.spread) for name, spec in specs.items()}
         lines = {name: figures.curve_of(label, of, "rounds") for name, of in points.items() if of}
         own = [(values[key], _value(runs[0], key)) for key in keys]
         at = [known.index(value) if value in known else None for known, value in own]
-        curves.append(Curves(label, at, lines, [] if lines else figures.explain_gaps(runs, first)))
+        notes = [] if lines else figures.explain_gaps(runs, first)
+        curves.append(Curves(label, at, lines, notes, group))
 
     titles = Titles(view.runs)
     settings = {
