@@ -36,7 +36,8 @@ def test_every_op_has_the_bits_of_its_definition(op: str, dtype: torch.dtype) ->
 
 
 def test_every_op_is_public_and_in_the_readme() -> None:
-    rows = re.findall(r"^\| `(\w+)\(.*\| ([^|]*) \|$", README, re.MULTILINE)
+    section = README.partition("\n## Ops")[2]
+    rows = re.findall(r"^\| `(\w+)\(.*\| ([^|]*) \|$", section, re.MULTILINE)
     assert [name for name, _ in rows] == list(OPS)
     assert set(OPS) <= set(tk.__all__)
     sizes = {"k": 8, "P": 10, "s": 2, "g": 3, "max": max}
