@@ -69,7 +69,10 @@ def test_the_wheel_only_has_the_package_and_the_suites(wheel: Path) -> None:
     shipped = {name.removeprefix("teleport_bench/suites/") for name in names if "/suites/" in name}
     assert {name for name in shipped if not name.startswith("bench/")} == suites
     assert "teleport_bench/benchmark/baselines.json" in names
-    assert {"teleport_bench/report/page.html.j2", "teleport_bench/py.typed"} <= set(names)
+    assert "teleport_bench/py.typed" in names
+    of_pages = {p.name for p in (ROOT / "teleport_bench/report").glob("*.*") if p.suffix != ".py"}
+    assert {"page.html.j2", "page.css", "charts.js"} <= of_pages
+    assert of_pages <= set(package(wheel, "teleport_bench/report/"))
 
 
 def test_the_wheel_and_the_sdist_have_the_published_records(wheel: Path) -> None:

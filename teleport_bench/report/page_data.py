@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import functools
 import gzip
+import html
 import json
 import math
 from collections.abc import Iterable, Mapping, Sequence
@@ -47,16 +48,22 @@ def with_data(
         "data": _pack(without_home(_to_json(content)).encode()),
         "files": _pack(_to_json({path: _encode(data) for path, data in linked.items()}).encode()),
     }
+    notices = []
     if charts or explorer:
-        packed["plotly"] = _packed_plotly()
+        packed["plotly"], licence = _plotly()
+        notices.append(f'<p class="note">This file contains {html.escape(licence)}.</p>')
     # Other ids of the page are names from the suite, which have no dot.
     elements = (f'<script type="text/plain" id="{k}.">{v}</script>' for k, v in packed.items())
-    return page.replace(PLACE, "\n".join(elements), 1).encode()
+    return page.replace(PLACE, "\n".join([*notices, *elements]), 1).encode()
 
 
 @functools.cache
-def _packed_plotly() -> str:
-    return _pack((resources.files("plotly") / "package_data" / "plotly.min.js").read_bytes())
+def _plotly() -> tuple[str, str]:
+    """Return the packed library, and the notice of its licence, which packing would hide."""
+    source = (resources.files("plotly") / "package_data" / "plotly.min.js").read_bytes()
+    banner = source[: source.index(b"*/")].decode()
+    lines = (line.strip("/* .") for line in banner.splitlines())
+    return _pack(source), ". ".join(filter(None, lines))
 
 
 def _pack(content: bytes) -> str:

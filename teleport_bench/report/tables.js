@@ -54,14 +54,17 @@ function keepNamesInView(box, heads, rows) {
     last.dataset.before = names.slice(0, -1).filter(Boolean).join(", ");
     last.dataset.heading = names.at(-1).slice(0, -last.textContent.trim().length);
   }
-  new ResizeObserver(() => {
+  const observer = new ResizeObserver(() => {
     let left = 0;
     heads.slice(0, count).forEach((head, i) => {
       table.style.setProperty(`--left-${i}`, `${left}px`);
       left += head.getBoundingClientRect().width;
     });
     table.classList.toggle("pinned", left < 0.7 * box.clientWidth); // or they would hide the numbers
-  }).observe(table);
+    // Headings can only stay at the top of the window if their table does not scroll sideways.
+    box.classList.toggle("fits", table.offsetWidth <= box.clientWidth);
+  });
+  for (const each of [table, box]) observer.observe(each);
 }
 
 function copyButton(label, path) {

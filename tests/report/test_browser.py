@@ -10,7 +10,7 @@ from pathlib import Path
 
 import browsers
 import pytest
-from pages import ONE_FIGURE, Page
+from pages import ONE_FIGURE, Page, page_data
 
 import teleport_bench as tb
 from teleport_bench.report.build import build
@@ -206,6 +206,15 @@ def test_the_explorer_shows_any_curve_of_the_records(reader, page, results):
     assert reader.texts(f"{EXPLORER} .annotation") == ["n = 4, star", "n = 8, star"]
 
 
+@pytest.mark.usefixtures("undrawn")
+def test_in_the_explorer_no_two_lines_look_alike(results):
+    _, records = open_report(results)
+    style = {"colours": {"*": "#000000"}, "lines": {"*": "solid"}}
+    suite = tb.Suite.from_source("curves", SOURCE | {"style": style})
+    methods = page_data(build(suite, records)[1]["index.html"])["explorer"]["methods"]
+    assert len({tuple(method["dashes"]) for method in methods}) == len(methods) == 3
+
+
 def test_a_claim_without_a_figure_leads_to_its_curves_in_the_explorer(reader, page):
     reader.open(page).find('.result a[href*="?"]').click()
     reader.wait(lambda: reader.texts(f"{EXPLORER} .annotation")[0].startswith("n = 8"))
@@ -335,6 +344,17 @@ def test_on_a_phone_a_table_is_whole_and_its_names_stay_beside_the_numbers(reade
     assert checks == [True, True, True]
     assert "ring" in names
     assert "D-SGD" in names
+
+
+def test_the_headings_of_a_table_stay_at_the_top_of_the_window(reader, page):
+    script = """
+        const box = document.querySelector("[data-name=gap]");
+        box.querySelector("tbody tr:nth-child(2)").scrollIntoView();
+        return [box, box.querySelector("thead")].map((each) => each.getBoundingClientRect().top);
+    """
+    table, headings = reader.open(page).ask(script)
+    assert table < -20
+    assert headings == pytest.approx(0, abs=1)
 
 
 def test_a_table_is_copied_as_in_its_files_and_the_button_gets_its_name_back(reader, page, results):

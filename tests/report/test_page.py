@@ -124,6 +124,7 @@ def test_a_page_needs_no_other_file(finished):
     assert len(page.sources) == 2
     for source in page.sources:
         assert source.startswith("data:image/svg+xml,")
+    assert re.search(r"plotly\.js v.* Copyright .* MIT license", "".join(page.texts))
     assert {"link", "iframe", "object", "embed"} & set(page.tags) == set()
     assert not re.search(r"url\(|@import", "".join(page.styles))
     assert {link[1:] for link in page.links if link[0] == "#"} <= set(page.ids)

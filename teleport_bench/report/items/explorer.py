@@ -11,7 +11,7 @@ from teleport_bench.report.items import figures
 from teleport_bench.report.items.panels import ignores, lines_of
 from teleport_bench.report.layout import Titles, in_order, unnamed_axes, with_written_lengths
 from teleport_bench.report.results import ReportedRun, Results, grouped
-from teleport_bench.report.style import Style
+from teleport_bench.report.style import Style, alternatives
 from teleport_bench.report.table import heading_of
 from teleport_bench.suite.effects import condition_of
 from teleport_bench.suite.items import FigureSpec
@@ -97,8 +97,17 @@ def explorer_of(results: Results) -> Explorer | None:
     if not metrics:
         return None
     axes = figures.cost_axes(view, [[line for each in curves for line in each.lines.values()]], {})
-    legend = {name: style for name, (style, _) in lines_of(view, first).items()}
+    legend = _distinct({name: style for name, (style, _) in lines_of(view, first).items()})
     return Explorer(curves, settings, metrics, axes, legend, figures.legend_title(view, look))
+
+
+def _distinct(styles: Mapping[str, Style]) -> dict[str, Style]:
+    """Give other dashes to lines that look alike, since no figure of the suite has them all."""
+    distinct: dict[str, Style] = {}
+    for name, style in styles.items():
+        taken = {each.dashes for each in distinct.values() if each.colour == style.colour}
+        distinct[name] = next(each for each in alternatives(style) if each.dashes not in taken)
+    return distinct
 
 
 def _metrics(results: Results) -> list[str]:
