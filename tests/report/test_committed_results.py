@@ -11,8 +11,9 @@ import pytest
 from teleport_bench.analysis.tune import tuned_runs, tuning_runs
 from teleport_bench.record.records import Records
 from teleport_bench.report import overview
-from teleport_bench.report.build import build
+from teleport_bench.report.build import build_from
 from teleport_bench.report.folders import check, open_report
+from teleport_bench.report.results import Results
 from teleport_bench.suite.suite import Suite
 
 RESULTS = Path(__file__).parents[2] / "results"
@@ -73,8 +74,10 @@ def test_tables_figures_and_page_follow_from_the_records(committed: Opened) -> N
     }
     if made_with != {(package, version(package)) for package, _ in made_with}:
         pytest.skip("plotting libraries of other versions than the records' draw other bytes")
-    _, files = build(suite, records)
-    assert check(RESULTS / suite.name, files) == []
+    results = Results.of(suite, records)
+    _, files = build_from(results)
+    # With stale costs, each reader of the published records would wait for their simulation.
+    assert check(RESULTS / suite.name, files | results.menu_costs.files()) == []
 
 
 def test_the_index_names_every_suite_and_links_the_pages_that_were_made() -> None:
