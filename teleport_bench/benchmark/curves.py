@@ -1,4 +1,4 @@
-"""Draws the score of new methods and of the best baselines against time and bytes."""
+"""The scores of a ranking against time and bytes: a figure for each task, and all for its page."""
 
 from __future__ import annotations
 
@@ -13,9 +13,11 @@ from matplotlib.lines import Line2D
 from teleport_bench.benchmark.entries import CURVE_AXES, Entry
 from teleport_bench.benchmark.ranks import REFERENCE, Standings
 from teleport_bench.core.metrics import METRICS
+from teleport_bench.report.chart import Axis, Line
 from teleport_bench.report.chart_drawing import draw_curve, set_axis
 from teleport_bench.report.csv_files import frame_to_csv
 from teleport_bench.report.drawing import PLAIN, Drawing, panels, render
+from teleport_bench.report.items.explorer import Curves, Explorer, told_apart
 from teleport_bench.report.items.figure_axes import cost_axis
 from teleport_bench.report.items.figures import line_of
 from teleport_bench.report.style import Style, alternatives, apply_overrides, style_of
@@ -37,9 +39,7 @@ def curve_picture(standings: Standings, look: StyleSpec = PLAIN) -> Drawing | No
         return None
     name = f"curves-{task.name}"
     styles = _styles(entries, look)
-    values = [point[end] for entry in entries for point in entry.curve for end in ("min", "max")]
-    # within one power of ten, a logarithmic axis has hardly any ticks
-    is_log = METRICS[task.score].log and 0 < 10 * min(values) < max(values)
+    is_log = _is_log(task.score, entries)
     with panels(name, len(CURVE_AXES), look) as (figure, axes, _):
         for ax, x in zip(axes, CURVE_AXES, strict=True):
             ends = [entry.curve[-1][x] for entry in entries]
@@ -68,6 +68,46 @@ def curve_picture(standings: Standings, look: StyleSpec = PLAIN) -> Drawing | No
         "averaging; it is better than the end of its line if the local models differ."
     )
     return Drawing(name, caption, forms | {"csv": frame_to_csv(pd.DataFrame(points))}, None, points)
+
+
+def explorer_of_tasks(tasks: Sequence[Standings], look: StyleSpec = PLAIN) -> Explorer | None:
+    """Collect the curves of all methods, with each task's score as a metric; None without any."""
+    lines: dict[str, dict[str, Line]] = {}  # by method and task
+    metrics = {}
+    ends: dict[str, list[list[float]]] = {x: [] for x in CURVE_AXES}  # by axis and task
+    styles = {}
+    for standings in tasks:
+        task = standings.task
+        entries = [entry for entry in standings.entries if entry.curve]
+        if not entries:
+            continue
+        label = f"{task.name}: {METRICS[task.score].label}"
+        metrics[task.name] = Axis(label, _is_log(task.score, entries))
+        for x in CURVE_AXES:
+            ends[x].append([entry.curve[-1][x] for entry in entries])
+        for entry in entries:
+            other_x = {x: [point[x] for point in entry.curve] for x in CURVE_AXES}
+            line = line_of(entry.label, other_x["time"], entry.curve)
+            lines.setdefault(entry.label, {})[task.name] = replace(line, other_x=other_x)
+            style = style_of(entry.method, "best", "ring")._replace(is_users=not entry.is_baseline)
+            styles[entry.label] = apply_overrides(style, entry.label, look)
+    if not metrics:
+        return None
+    return Explorer(
+        curves=[Curves(label, [], by_task) for label, by_task in lines.items()],
+        settings={},
+        metrics=metrics,
+        axes={x: cost_axis(x, AXIS_NAMES[x], ends[x], seconds=True) for x in CURVE_AXES},
+        legend=told_apart(styles),
+        legend_title="mean over the seeds, and range from min to max",
+    )
+
+
+def _is_log(score: str, entries: Sequence[Entry]) -> bool:
+    """Tell whether the curves of some entries get a logarithmic axis for their score."""
+    values = [point[end] for entry in entries for point in entry.curve for end in ("min", "max")]
+    # within one power of ten, a logarithmic axis has hardly any ticks
+    return METRICS[score].log and 0 < 10 * min(values) < max(values)
 
 
 def _shown(standings: Standings) -> list[Entry]:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import pandas as pd
 
 from teleport_bench.benchmark import tables
-from teleport_bench.benchmark.curves import curve_picture
+from teleport_bench.benchmark.curves import curve_picture, explorer_of_tasks
 from teleport_bench.benchmark.findings import as_html, findings, overview_table
 from teleport_bench.benchmark.own_tasks import OwnTask
 from teleport_bench.benchmark.picture import rank_picture
@@ -120,7 +120,9 @@ class Ranking:
             files |= table.files(points=self.look.points)
         has_own = any(isinstance(each.task, OwnTask) for each in self.standings)
         labels = self._new or ["the baselines" if has_own else "the built-in methods"]
+        explorer = explorer_of_tasks(self.standings, self.look)
         page = template("ranking.html.j2").render(
+            explorer=explorer,
             title=f"The benchmark: {listed([*map(in_prose, labels)], len(labels))}",
             on_tuning=[*tables.warnings_on_tuning(self.standings)],
             leading="overview" if self._with_findings else "places",
@@ -131,7 +133,7 @@ class Ranking:
             tables=self.tables.values(),
             about={each.task.name: each.task.source.get("about", "") for each in self.standings},
         )
-        return files | {PAGE: with_data(page, files)}
+        return files | {PAGE: with_data(page, files, explorer=explorer)}
 
     def __repr__(self) -> str:
         return repr(next(iter(self.tables.values())))

@@ -151,7 +151,7 @@ function makeFigure(name, chart) {
 }
 
 const EACH = "*"; // the choice of a panel for each value of a setting
-const MAX_PANELS = 36;
+const MAX_PANELS = 36, MAX_NAMED = 3; // the latter are methods without the chosen metric
 
 function makeExplorer(explorer) {
   const { curves, settings, metrics, axes, methods } = explorer;
@@ -159,7 +159,8 @@ function makeExplorer(explorer) {
   function panelAt(values, n) {
     const found = curvesAt(values), y = metric();
     const lines = found.filter((curve) => curve.lines[y]).map(({ method, places, lines }) => ({ ...lines[y], method, other_x: places[lines[y].places] }));
-    const lacking = found.filter((curve) => !curve.lines[y] && !curve.notes.length).map((curve) => `${methods[curve.method].label}: no values of this metric`);
+    const names = found.filter((curve) => !curve.lines[y] && !curve.notes.length).map((curve) => methods[curve.method].label);
+    const lacking = (names.length > MAX_NAMED ? [`${names.length} methods`] : names).map((name) => `${name}: no values of this metric`);
     const notes = found.length ? [...found.flatMap((curve) => curve.notes), ...lacking] : ["The suite has no runs with these settings."];
     const title = values.map((value, i) => settings[i].phrases[value]).join(", ");
     return onAxis({ title, y: { ...metrics[y], group: n }, lines, notes, targets: [] }, x(), { ...axes[x()], group: n }, methods);
@@ -178,7 +179,7 @@ function makeExplorer(explorer) {
     return chart;
   });
   const metric = view.addMenu("y", "metric", labelsOf(metrics), Object.keys(metrics)[0], ["logy"]);
-  const x = view.addMenu("x", "x axis", labelsOf(axes), "rounds", ["logx"]);
+  const x = view.addMenu("x", "x axis", labelsOf(axes), Object.keys(axes)[0], ["logx"]);
   // It begins with the settings at which most methods have run.
   const candidates = [...new Set(curves.map(({ at }) => at.map((value) => value ?? 0).join()))].map((text) => text.split(",").map(Number));
   const counts = candidates.map((values) => curvesAt(values).length), initial = candidates[counts.indexOf(Math.max(...counts))];

@@ -13,6 +13,10 @@ import pytest
 from pages import ONE_FIGURE, Page, page_data
 
 import teleport_bench as tb
+from teleport_bench.benchmark.entries import baselines
+from teleport_bench.benchmark.ranking import Ranking
+from teleport_bench.benchmark.ranks import Standings
+from teleport_bench.benchmark.tasks import all_tasks
 from teleport_bench.report.build import build
 from teleport_bench.report.folders import open_report
 from teleport_bench.report.items import figures
@@ -213,6 +217,21 @@ def test_in_the_explorer_no_two_lines_look_alike(results):
     suite = tb.Suite.from_source("curves", SOURCE | {"style": style})
     methods = page_data(build(suite, records)[1]["index.html"])["explorer"]["methods"]
     assert len({tuple(method["dashes"]) for method in methods}) == len(methods) == 3
+
+
+@pytest.mark.usefixtures("undrawn")
+def test_the_explorer_of_a_ranking_has_the_curve_of_every_method_on_each_task(reader, tmp_path):
+    tasks = [all_tasks()[name] for name in ("quadratic-v3", "devices-v3")]
+    ranking = Ranking([Standings.of(task, baselines(task)) for task in tasks])
+    (tmp_path / "index.html").write_bytes(ranking.files()["index.html"])
+    reader.open(tmp_path / "index.html").choose(f"{EXPLORER} [name=y]", "devices-v3")
+    reader.choose(f"{EXPLORER} [name=x]", "bytes_per_node")
+    shown = lines(reader, EXPLORER)
+    curves = {entry.label: entry.curve for entry in baselines(tasks[1]) if entry.curve}
+    assert shown.keys() == curves.keys()
+    for label, curve in curves.items():
+        last = [values[-1] for values in shown[label]]
+        assert last == pytest.approx([curve[-1]["bytes_per_node"], curve[-1]["mean"]], rel=1e-4)
 
 
 def test_a_claim_without_a_figure_leads_to_its_curves_in_the_explorer(reader, page):

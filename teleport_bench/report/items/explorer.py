@@ -41,9 +41,9 @@ class Curves(NamedTuple):
     """The index of its value of each setting; None if it stands beside all values."""
     lines: Mapping[str, Line]
     """Its line in each metric; none unless all of its seeds have finished."""
-    notes: Sequence[str]
+    notes: Sequence[str] = ()
     """Why it has no lines."""
-    seed_group: Hashable
+    seed_group: Hashable = None
     """That of its runs."""
 
 
@@ -97,12 +97,12 @@ def explorer_of(results: Results) -> Explorer | None:
     if not metrics:
         return None
     axes = figures.cost_axes(view, [[line for each in curves for line in each.lines.values()]], {})
-    legend = _distinct({name: style for name, (style, _) in lines_of(view, first).items()})
+    legend = told_apart({name: style for name, (style, _) in lines_of(view, first).items()})
     return Explorer(curves, settings, metrics, axes, legend, figures.legend_title(view, look))
 
 
-def _distinct(styles: Mapping[str, Style]) -> dict[str, Style]:
-    """Give other dashes to lines that look alike, since no figure of the suite has them all."""
+def told_apart(styles: Mapping[str, Style]) -> dict[str, Style]:
+    """Give other dashes to lines that look alike, since only the explorer shows them together."""
     distinct: dict[str, Style] = {}
     for name, style in styles.items():
         taken = {each.dashes for each in distinct.values() if each.colour == style.colour}
