@@ -187,7 +187,7 @@ def test_a_node_sends_one_byte_to_say_whether_a_message_follows(together, rounds
 @pytest.mark.filterwarnings("ignore:.*real nodes may end with other results")
 def test_a_width_that_depends_on_values_is_refused(together):
     def step(state, r):
-        r.mix(state["x"][:, r.gradient(state["x"])[0] > 0])
+        r.mix(state["x"][:, r.mean(r.gradient(state["x"]))[0] > 0])
         return state
 
     spec = a_run(step)
