@@ -225,7 +225,8 @@ def check_reports() -> None:
     """Rebuild the committed reports, and compare them."""
     for suite in ("versus", "demo", "paper", "published"):
         run_bench("report", suite, "--check")
-    subprocess.run([str(PYTHON), "docs/published.py", "--check"], check=True)
+    for program in ("docs/published.py", "docs/versus.py"):
+        subprocess.run([str(PYTHON), program, "--check"], check=True)
 
 
 def build_distributions() -> None:

@@ -3,8 +3,8 @@
 import functools
 import json
 import lzma
-from fractions import Fraction
-from itertools import product
+import subprocess
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -21,8 +21,7 @@ PAGE, README, FINDINGS = "results/versus/README.md", "README.md", "docs/results/
 BUDGETS = ("equal-rounds", "equal-gradients", "equal-time")
 NODES = (16, 64, 256, 1024)
 GRAPHS = {"ring": "ring", "exponential": "exponential", "Base-2": "base (degree 1)"}
-LOWEST_USUAL_RATE = 0.00625
-"""In versus/trained, only the row "D-SGD, lower rates" goes below this learning rate."""
+ROUNDS = {"mnist": 1000, "fashion_mnist": 2000, "cifar10": 5000}
 
 
 @functools.cache
@@ -67,7 +66,7 @@ def test_both_methods_get_the_same_graphs_and_budgets(name):
     assert len(cells["allreduce"]) == 3
 
 
-@pytest.mark.parametrize("suite", ["images", "quadratics", "trained"])
+@pytest.mark.parametrize("suite", ["images", "quadratics"])
 def test_no_tuned_step_size_lies_at_an_end_of_its_list(suite):
     source = json.loads((RESULTS / suite / "suite.json").read_text())["suite"]
     own = {method.get("label"): method.get("tune", {}).get("lr") for method in source["method"]}
@@ -132,63 +131,33 @@ def best_learning_rate(trials):
     return finished["spec.lr"][scores.round(12).idxmax()]
 
 
-@pytest.mark.parametrize("k", [16, None])
-def test_the_differences_of_trained_models_follow_from_the_raw_records(k):
-    runs = raw_records("trained")
-    keys = ["problem.data.name", "topology.name", "nodes", "algorithm.name", "active"]
-    is_usual = (runs["spec.momentum"] > 0) & runs["spec.algorithm.gossip_momentum"].isna()
-    is_usual &= runs["spec.lr"] >= LOWEST_USUAL_RATE
-    cells = runs[is_usual].groupby([f"spec.{key}" for key in keys])
-
-    def reported(*cell):
-        runs = cells.get_group(cell).sort_values(["spec.lr", "spec.seed"])
-        runs = runs[runs["spec.rounds"] == runs["spec.rounds"].max()]  # not the timed ones
-        trials, runs = runs[runs["spec.seed"] == 100], runs[runs["spec.seed"] < 100]
-        assert len(trials) == 7
-        runs = runs[runs["spec.lr"] == best_learning_rate(trials)]
-        assert runs["spec.seed"].tolist() == [*range(5)]
-        return runs["curves.test_accuracy_rows"].str[-1].tolist()
-
-    rows = table("trained", "equal-rounds").query(f"method == 'difference, k={k or 'n'}'")
-    lows = rows.set_index(["problem.data", "topology"]).filter(like="_low").stack().dropna()
-    assert len(lows) == (23 if k else 15)
-    for (data, graph, column), low in lows.items():
-        n = int(column.partition("nodes")[2].removesuffix("_low"))
-        where = data.split()[0], graph.split()[0], n
-        pairs = reported(*where, "teleportation", k or n), reported(*where, "dsgd", n)
-        assert low == pytest.approx(stats.ttest_rel(*pairs).confidence_interval().low)
-
-
-@pytest.mark.parametrize(
-    ("n", "graph"), [*((64, graph) for graph in GRAPHS), (256, "ring"), (256, "Base-2")]
-)
-def test_the_page_has_the_leads_of_trained_models(n, graph):
-    page = (RESULTS / "README.md").read_text("utf-8").replace("−", "-")
-    rows = table("trained", "equal-rounds").query("method.str.startswith('difference')")
-    for method, block in rows.groupby("topology").get_group(GRAPHS[graph]).groupby("method"):
-        means, lows = (100 * block[f"test_accuracy_rows_nodes{n}_{x}"] for x in ("mean", "low"))
-        cells = " | ".join(
-            "a seed diverges" if np.isnan(mean) else f"{mean:+.2f} ± {mean - low:.2f}"
-            for mean, low in zip(means, lows, strict=True)
-        )
-        k_and_share = f"16 | {Fraction(16, n)}" if method.endswith("16") else "n | 1"
-        assert f"| {n} | {graph} | {k_and_share} | {cells} |" in page
-
-
 @functools.cache
-def runs_on_cifar10(rounds=5000):
-    """Return the raw records of versus/trained on CIFAR-10 that have so many rounds."""
-    runs = raw_records("trained").query("`spec.problem.data.name` == 'cifar10'")
-    return runs[runs["spec.rounds"] == rounds]
+def trained_runs():
+    """Return the raw records of versus/trained, by data, graph, n, algorithm, k and form."""
+    runs = raw_records("trained").sort_values(["spec.lr", "spec.seed"])
+    form = pd.Series("usual", runs.index).mask(runs["spec.momentum"] == 0, "no momentum")
+    form = form.mask(runs["spec.algorithm.gossip_momentum"].notna(), "gossiped momentum")
+    is_whole = runs["spec.rounds"] == runs["spec.problem.data.name"].map(ROUNDS)
+    keys = ["problem.data.name", "topology.name", "nodes", "algorithm.name", "active"]
+    return runs.groupby([*(f"spec.{key}" for key in keys), form.mask(~is_whole, "budget")])
 
 
-def seeds_on_cifar10(algorithm, graph, n, *, active=16, gossiped=False, lower_rates=False):
-    runs = runs_on_cifar10().query("`spec.seed` < 100 and `spec.momentum` > 0")
-    runs = runs[(runs["spec.lr"] < LOWEST_USUAL_RATE) == lower_rates]
-    runs = runs[runs["spec.algorithm.gossip_momentum"].notna() == gossiped]
-    runs = runs[runs["spec.active"] == (n if algorithm == "dsgd" else active)]
-    cells = runs.groupby(["spec.algorithm.name", "spec.topology.name", "spec.nodes"])
-    return cells.get_group((algorithm, graph, n)).sort_values("spec.seed")
+def tuned(data, graph, n, algorithm, active, form="usual"):
+    """Tune a method again, and return its best trial's score and its five reported runs."""
+    runs = trained_runs().get_group((data, graph, n, algorithm, active, form))
+    trials, runs = runs[runs["spec.seed"] == 100], runs[runs["spec.seed"] < 100]
+    best = best_learning_rate(trials)
+    assert len(trials) >= 7
+    assert trials["spec.lr"].min() < best < trials["spec.lr"].max()
+    runs = runs[runs["spec.lr"] == best]
+    assert runs["spec.seed"].tolist() == [*range(5)]
+    return trials[trials["spec.lr"] == best]["curves.validation_accuracy_rows"].item()[-1], runs
+
+
+def best_dsgd(data, graph, n):
+    """Return the reported runs of the form of D-SGD that has the best trial."""
+    forms = [key for key in trained_runs().groups if key[:4] == (data, graph, n, "dsgd")]
+    return max((tuned(*key) for key in forms if key[-1] != "budget"), key=lambda each: each[0])[1]
 
 
 def final_accuracies(runs):
@@ -196,178 +165,79 @@ def final_accuracies(runs):
     return 100 * runs["curves.test_accuracy_rows"].str[-1].to_numpy(float)
 
 
+def on_cifar10(graph, algorithm, active, form="usual"):
+    """Return the reported runs of a method on CIFAR-10 with 256 nodes."""
+    return tuned("cifar10", graph, 256, algorithm, active, form)[1]
+
+
 def paired_lead(own, rival, digits=1):
     low, high = stats.ttest_rel(own, rival).confidence_interval()
     return f"{(low + high) / 2:+.{digits}f} ± {(high - low) / 2:.{digits}f}".replace("-", "−")
 
 
-def test_the_page_s_lead_over_dsgd_with_higher_rates_follows_from_the_raw_records():
-    runs = raw_records("trained").query("`spec.problem.data.name` == 'mnist'")
-    runs = runs.query("`spec.nodes` == 256 and `spec.topology.name` == 'exponential'")
-    accuracies = []
-    for algorithm in ("teleportation", "dsgd"):
-        own = runs[runs["spec.algorithm.name"] == algorithm].sort_values("spec.seed")
-        trials, reported = own[own["spec.seed"] == 100], own[own["spec.seed"] < 100]
-        assert len(trials) == 7
-        assert reported["spec.lr"].tolist() == [best_learning_rate(trials)] * 5
-        accuracies.append(final_accuracies(reported))
-    assert_quoted(PAGE, paired_lead(*accuracies, digits=2))
+def has_row(page, *cells):
+    """Tell whether a table of a page has a row that ends with these cells, bold or not."""
+    text = " ".join((ROOT / page).read_text("utf-8").replace("**", "").split())
+    return f"{' | '.join(cells)} |" in text
 
 
-def test_the_page_s_lead_over_dsgd_with_lower_rates_follows_from_the_raw_records():
-    rival = seeds_on_cifar10("dsgd", "exponential", 64, lower_rates=True)
-    trials = runs_on_cifar10().query("`spec.seed` == 100 and `spec.algorithm.name` == 'dsgd'")
-    trials = trials.query("`spec.nodes` == 64 and `spec.topology.name` == 'exponential'")
-    trials = trials[trials["spec.algorithm.gossip_momentum"].isna()]
-    assert rival["spec.lr"].tolist() == [best_learning_rate(trials)] * 5
-    both = seeds_on_cifar10("teleportation", "exponential", 64), rival
-    own, rival = (final_accuracies(each) for each in both)
-    assert_quoted(PAGE, f"{rival.mean():.1f} %", paired_lead(own, rival).removeprefix("+"))
+def test_the_pages_have_the_tables_and_the_verdict_that_the_report_writes():
+    done = subprocess.run([sys.executable, ROOT / "docs/versus.py", "--check"], capture_output=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "<!-- table trained/summary -->" in (ROOT / README).read_text("utf-8")
 
 
-STRONGER_DSGD = [
-    *product([16, 64, 256], ["ring", "one_peer_ring", "exponential", "base"], [False]),
-    *product([16, 64, 256], ["exponential", "base"], [True]),
-]
+@pytest.mark.parametrize("k", [16, None])
+def test_the_leads_over_the_best_dsgd_follow_from_the_raw_records(k):
+    name = f"difference, TELEPORTATION (k={k or 'n'}) against D-SGD*"
+    rows = table("trained", "equal-rounds").query(f"method == '{name}'")
+    lows = rows.set_index(["problem.data", "topology"]).filter(like="_low").stack().dropna()
+    assert len(lows) == (28 if k else 16)
+    for (data, graph, column), low in lows.items():
+        n = int(column.partition("nodes")[2].removesuffix("_low"))
+        where = data.split()[0], graph.split()[0], n
+        pairs = tuned(*where, "teleportation", k or n)[1], best_dsgd(*where)
+        interval = stats.ttest_rel(*map(final_accuracies, pairs)).confidence_interval()
+        assert 100 * low == pytest.approx(interval.low)
 
 
-@pytest.mark.parametrize(("n", "graph", "gossiped"), STRONGER_DSGD)
-def test_the_page_s_table_of_the_stronger_dsgd_follows_from_the_raw_records(n, graph, gossiped):
-    cells = [
-        str(n),
-        graph.replace("_peer_", "-peer ").replace("base", "Base-2"),
-        "gossiped momentum" if gossiped else "usual",
-    ]
-    accuracies = []
-    for algorithm, has_option in (("dsgd", gossiped), ("teleportation", False)):
-        runs = seeds_on_cifar10(algorithm, graph, n, gossiped=has_option)
-        accuracies.append(final_accuracies(runs))
-        gigabytes = runs["curves.bytes_total"].str[-1].mean() / 1e9
-        cells += [f"{accuracies[-1].mean():.1f}", f"{gigabytes:,.0f}"]
-    cells.append(paired_lead(*reversed(accuracies)))
-    assert f"| {' | '.join(cells)} |" in (RESULTS / "README.md").read_text("utf-8")
-
-
-def test_the_readme_and_the_findings_have_the_lead_on_the_one_peer_ring_of_256_nodes():
-    own, rival = (
-        final_accuracies(seeds_on_cifar10(name, "one_peer_ring", 256))
-        for name in ("teleportation", "dsgd")
+@pytest.mark.parametrize(
+    "method",
+    [
+        *((graph, "dsgd", 256) for graph in ("one_peer_ring", "exponential", "base")),
+        *((graph, "dsgd", 256, "gossiped momentum") for graph in ("exponential", "base")),
+        *((graph, "teleportation", 16) for graph in ("one_peer_ring", "exponential", "base")),
+        *((graph, "teleportation", 256) for graph in ("exponential", "base")),
+        ("complete", "sampled_allreduce", 16),
+        ("complete", "allreduce", 256),
+    ],
+)
+def test_the_readme_s_table_follows_from_the_raw_records(method):
+    runs = on_cifar10(*method)
+    accuracy = final_accuracies(runs)
+    gradients, sent = (
+        runs[f"curves.{name}"].str[-1].mean() for name in ("gradients", "bytes_total")
     )
-    lead = own.mean() - rival.mean()
-    assert_quoted(README, f"{lead:.0f} points")
-    assert_quoted(FINDINGS, f"{lead:.1f}")
+    cell = f"{accuracy.mean():.1f} ± {accuracy.std(ddof=1):.1f}"
+    assert has_row(README, cell, f"{gradients:,.0f}", f"{sent / 1e9:,.0f}")
 
 
-def accuracies_on_256_nodes(graph):
-    """Return those of TELEPORTATION with k = 16 and k = n, and of D-SGD with gossiped momentum."""
-    return (
-        final_accuracies(seeds_on_cifar10("teleportation", graph, 256)),
-        final_accuracies(seeds_on_cifar10("teleportation", graph, 256, active=256)),
-        final_accuracies(seeds_on_cifar10("dsgd", graph, 256, gossiped=True)),
-    )
+def test_the_findings_have_the_leads_over_the_best_dsgd_on_256_nodes():
+    def lead(graph, active):
+        both = on_cifar10(graph, "teleportation", active), best_dsgd("cifar10", graph, 256)
+        return np.subtract(*map(final_accuracies, both)).mean()
+
+    ring, base, exponential = (lead(each, 16) for each in ("one_peer_ring", "base", "exponential"))
+    numbers = f"{ring:.0f} points ahead", f"{-base:.0f} behind", f"{-exponential:.0f} behind"
+    assert_quoted(FINDINGS, *numbers)
+    assert max(abs(lead(graph, 256)) for graph in ("base", "exponential")) < 1
 
 
-def test_the_pages_have_the_leads_on_the_exponential_graph_of_256_nodes():
-    few, every, rival = accuracies_on_256_nodes("exponential")
-    assert_quoted(PAGE, f"{every.mean():.1f} %", paired_lead(rival, every).removeprefix("+"))
-    loss = (rival - few).mean()
-    assert_quoted(README, f"{loss:.0f} points")
-    assert_quoted(FINDINGS, f"{loss:.1f}")
-    usual = final_accuracies(seeds_on_cifar10("dsgd", "exponential", 256))
-    assert_quoted(FINDINGS, f"{(rival - usual).mean():.1f}")
-
-
-def test_the_pages_have_the_leads_on_base_2_of_256_nodes():
-    few, every, rival = accuracies_on_256_nodes("base")
-    assert_quoted(PAGE, paired_lead(every, rival))
-    loss = (rival - few).mean()
-    assert_quoted(README, f"{loss:.0f} points")
-    assert_quoted(FINDINGS, f"{loss:.1f}")
-
-
-def test_the_page_s_lead_after_equal_bytes_follows_from_the_raw_records():
-    runs = runs_on_cifar10(rounds=934).sort_values("spec.seed")
-    trials, dsgd = runs[runs["spec.seed"] == 100], runs[runs["spec.seed"] < 100]
-    assert dsgd["spec.lr"].tolist() == [best_learning_rate(trials)] * 5
-    both = seeds_on_cifar10("teleportation", "base", 256), dsgd
-    budget, sent = (each["curves.bytes_total"].str[-1].mean() for each in both)
-    assert sent <= budget < sent + sent / 934  # one more round would be too much
-    own, rival = (final_accuracies(each) for each in both)
-    assert_quoted(PAGE, f"{rival.mean():.1f} %", paired_lead(own, rival).removeprefix("+"))
-
-
-def test_the_page_has_the_lead_of_the_sampled_all_reduce_on_256_nodes():
-    own, rival = (
-        final_accuracies(seeds_on_cifar10(*method, 256))
-        for method in (("sampled_allreduce", "complete"), ("teleportation", "exponential"))
-    )
-    assert_quoted(PAGE, paired_lead(own, rival).removeprefix("+"))
-
-
-def test_the_pages_have_the_lead_of_all_reduce_sgd_on_256_nodes():
-    own, rival = (
-        final_accuracies(seeds_on_cifar10(*method, 256, active=256))
-        for method in (("allreduce", "complete"), ("teleportation", "exponential"))
-    )
-    assert_quoted(PAGE, paired_lead(own, rival).removeprefix("+"))
-    assert_quoted(FINDINGS, f"{(own - rival).mean():.1f}")
-
-
-def test_the_page_has_the_lead_of_the_mean_model_halfway():
-    dsgd, teleportation = (
-        seeds_on_cifar10(name, "base", 64)["curves.test_accuracy"].str[25].mean()
-        for name in ("dsgd", "teleportation")
-    )
-    assert_quoted(PAGE, f"{100 * (teleportation - dsgd):.1f} points")
-
-
-@pytest.mark.parametrize("graph", ["ring", "Base-2"])
-def test_the_accuracies_halfway_are_those_of_the_curves(graph):
-    curves = pd.read_csv(RESULTS / "trained" / "figures" / "curves.csv")
-    curves = curves[curves["problem.data"].str.startswith("cifar10")]
-    halfway = curves.query(f"topology == '{GRAPHS[graph]}' and rounds == 2500").set_index("method")
-    dsgd, teleportation = halfway.loc[["D-SGD", "TELEPORTATION, k=16"], "mean"]
-    assert_quoted(PAGE, f"{dsgd:.1f} %", f"{teleportation:.1f} %")
-
-
-README_ROWS = {
-    "D-SGD | ring": ("dsgd", "ring", {}),
-    "D-SGD | one-peer ring": ("dsgd", "one_peer_ring", {}),
-    "TELEPORTATION, k = 16 | ring": ("teleportation", "ring", {}),
-    "D-SGD | Base-2": ("dsgd", "base", {}),
-    "D-SGD, gossiped momentum | exponential": ("dsgd", "exponential", {"gossiped": True}),
-    "TELEPORTATION, k = 16 | exponential": ("teleportation", "exponential", {}),
-    "TELEPORTATION, k = 256 | exponential": ("teleportation", "exponential", {"active": 256}),
-    "all-reduce among 16 sampled nodes |": ("sampled_allreduce", "complete", {}),
-    "all-reduce SGD |": ("allreduce", "complete", {"active": 256}),
-}
-
-
-@pytest.mark.parametrize("title", README_ROWS)
-def test_the_readme_s_table_follows_from_the_raw_records(title):
-    algorithm, graph, options = README_ROWS[title]
-    runs = seeds_on_cifar10(algorithm, graph, 256, **options)
-    assert runs["spec.seed"].tolist() == [*range(5)]
-    accuracy, gradients, sent = (
-        runs[f"curves.{name}"].str[-1].astype(float)
-        for name in ("test_accuracy_rows", "gradients", "bytes_total")
-    )
-    cells = f"{100 * accuracy.mean():.1f} ± {100 * accuracy.std():.1f}"
-    cells += f" | {gradients.mean():,.0f} | {sent.mean() / 1e9:,.0f}"
-    assert f"| {title} | {cells} |" in (ROOT / "README.md").read_text("utf-8")
-
-
-def test_the_readme_s_rows_are_the_best_of_their_kind_in_validation():
-    runs = pd.read_csv(RESULTS / "trained" / "runs.csv")
-    runs = runs[(runs["problem.data.name"] == "cifar10") & (runs["nodes"] == 256)]
-    scores = runs.groupby(["method", "topology"])["validation_accuracy"].mean()
-    rings = ["ring", "one_peer_ring"]
-    assert scores["D-SGD"][rings].idxmax() == "one_peer_ring"
-    assert scores["TELEPORTATION, k=16"][rings].idxmax() == "ring"
-    assert scores.filter(like="D-SGD").idxmax() == ("D-SGD, gossiped momentum", "exponential")
-    assert scores[["D-SGD", "D-SGD, lower rates"]].idxmax() == ("D-SGD", GRAPHS["Base-2"])
-    for k in ("16", "n"):
-        assert scores[f"TELEPORTATION, k={k}"].idxmax() == "exponential"
+def test_the_lead_after_equal_bytes_follows_from_the_raw_records():
+    own, rival = on_cifar10("base", "teleportation", 16), on_cifar10("base", "dsgd", 256, "budget")
+    budget, sent = (each["curves.bytes_total"].str[-1].mean() for each in (own, rival))
+    assert sent <= budget < sent + sent / rival["spec.rounds"].mean()  # no further round fits
+    assert has_row(PAGE, paired_lead(final_accuracies(own), final_accuracies(rival), digits=2))
 
 
 ABLATIONS = {
@@ -418,25 +288,11 @@ def ablation_accuracies(method, graph, rounds=5000):
     return final_accuracies(runs)
 
 
-def ablation_cell(method, graph):
-    if method not in ABLATED[graph]:
-        return " "
-    own = ablation_accuracies(method, graph)
-    gigabytes = ablation(method, graph)["curves.bytes_total"].str[-1].mean() / 1e9
-    return f" {own.mean():.1f} ± {own.std(ddof=1):.1f} ({gigabytes:.0f} GB) "
-
-
-def ablation_lead(method, rival, graph):
-    if not {method, rival} <= {*ABLATED[graph]}:
-        return " "
-    accuracies = (ablation_accuracies(each, graph) for each in (method, rival))
-    return f" {paired_lead(*accuracies)} "
-
-
 @pytest.mark.parametrize("method", ABLATIONS)
 def test_the_page_s_accuracies_of_ablations_follow_from_the_raw_records(method):
-    cells = "|".join(ablation_cell(method, graph) for graph in ABLATED)
-    assert f"| {method} |{cells}|\n" in (RESULTS / "README.md").read_text("utf-8")
+    accuracies = (ablation_accuracies(method, each) for each in ABLATED if method in ABLATED[each])
+    cells = (f"{own.mean():.2f} ± {own.std(ddof=1):.2f}" for own in accuracies)
+    assert has_row(PAGE, method, *cells)
 
 
 @pytest.mark.parametrize(
@@ -452,19 +308,25 @@ def test_the_page_s_accuracies_of_ablations_follow_from_the_raw_records(method):
     ],
 )
 def test_the_page_s_leads_of_ablations_follow_from_the_raw_records(method, rival):
-    cells = "|".join(ablation_lead(method, rival, graph) for graph in ABLATED)
-    assert f"| {method} | {rival} |{cells}|\n" in (RESULTS / "README.md").read_text("utf-8")
+    both = ([ablation_accuracies(each, graph) for each in (method, rival)] for graph in ABLATED)
+    assert has_row(PAGE, *(paired_lead(*pair, digits=2) for pair in both))
 
 
-def test_the_page_s_results_of_four_times_the_rounds_follow_from_the_raw_records():
-    dsgd, teleportation = (
-        ablation_accuracies(method, "ring", 20000) for method in ("D-SGD", "TELEPORTATION")
-    )
-    means = (f"{each.mean():.1f} ± {each.std(ddof=1):.1f} %" for each in (dsgd, teleportation))
-    assert_quoted(PAGE, *means, paired_lead(teleportation, dsgd).removeprefix("+"))
-    with_fewer_rounds = paired_lead(ablation_accuracies("TELEPORTATION", "ring"), dsgd)
-    assert_quoted(PAGE, with_fewer_rounds.removeprefix("+"))
-    assert_quoted(FINDINGS, f"{(teleportation - dsgd).mean():.1f}")
+def test_the_findings_gains_start_from_the_usual_dsgd_of_the_ablations():
+    def gain(method, graph, usual_graph=None):
+        usual = ablation_accuracies("D-SGD", usual_graph or graph)
+        return f"{(ablation_accuracies(method, graph) - usual).mean():+.1f}".replace("-", "−")
+
+    assert has_row(FINDINGS, gain("D-SGD", "one_peer_ring", "ring"))
+    for method in ("D-SGD, gossiped momentum", "QG-DSGDm"):
+        assert has_row(FINDINGS, gain(method, "ring"), gain(method, "exponential"))
+    longer = (ablation_accuracies(each, "ring", 20000) for each in ("TELEPORTATION", "D-SGD"))
+    assert_quoted(FINDINGS, f"{np.subtract(*longer).mean():.1f} points")
+
+
+def test_the_page_says_how_far_two_tunings_of_the_usual_dsgd_differ():
+    first = final_accuracies(tuned("cifar10", "ring", 16, "dsgd", 16)[1])
+    assert_quoted(PAGE, f"{(ablation_accuracies('D-SGD', 'ring') - first).mean():.1f} points")
 
 
 def test_the_row_that_trained_takes_from_the_ablations_gains_most_in_validation():
@@ -483,5 +345,6 @@ def test_the_row_that_trained_takes_from_the_ablations_gains_most_in_validation(
         return scores.groupby([values.rename(key) for key, values in keys.items()]).max()
 
     row = (False, "base", "dsgd", True)
-    others = best_scores(runs_on_cifar10()).drop(row).groupby(["is_teleportation", "links"]).max()
+    trained = raw_records("trained").query("`spec.problem.data.name` == 'cifar10'")
+    others = best_scores(trained).drop(row).groupby(["is_teleportation", "links"]).max()
     assert (best_scores(ablation_runs()) - others).idxmax() == row

@@ -46,18 +46,6 @@ def test_the_choices_at_an_end_of_their_range_are_counted():
     assert_quoted(EXPERIMENTS, counts["images"], by_method["TELEPORTATION"], by_method["D-SGD"])
 
 
-def test_the_leads_on_cifar_10_stand_over_both_forms_of_dsgd():
-    runs = pd.read_csv(ROOT / "results/versus/trained/runs.csv")
-    runs = runs[(runs["problem.data.name"] == "cifar10") & (runs["nodes"] == 16)]
-    accuracy = 100 * runs.groupby(["method", "topology"])["test_accuracy_rows"].mean()
-    usual, ours = accuracy["D-SGD"], accuracy["TELEPORTATION, k=16"]
-    lead = ours - usual
-    assert_quoted(FINDINGS, f"{lead['one_peer_ring']:.1f}", f"{lead['ring']:.1f}")
-    on_ring = usual["one_peer_ring"] - usual["ring"]
-    by_momentum = accuracy["D-SGD, gossiped momentum", "exponential"] - usual["exponential"]
-    assert_quoted(FINDINGS, f"{on_ring:.1f}", f"{by_momentum:.1f}")
-
-
 def test_the_findings_count_all_tasks_of_the_leaderboard():
     standings = pd.read_csv(ROOT / "results/leaderboard/tables/overview.csv")["teleportation"]
     ahead = standings.str.endswith("ahead of D-SGD").sum()
