@@ -46,7 +46,8 @@ function axisLayout(axis, values, length, isUpright) {
     const [low, high] = [shown.reduce((a, b) => Math.min(a, b), Infinity), shown.reduce((a, b) => Math.max(a, b), 0)];
     layout.minorloglabels = "complete";
     if (hasPrefixes) layout.tickformat = "~s"; else if (low >= 1e-4 && high < 1e6) layout.tickformat = ",~g";
-    if (high < 300 * low) layout.nticks = 3; // then it marks 1, 2 and 5, and not all digits
+    // With 3 ticks it marks 1, 2 and 5, and with up to 1.4 a decade only powers of ten. More would overlap.
+    layout.nticks = high < 300 * low ? 3 : Math.min(layout.nticks, Math.floor(1.4 * Math.log10(high / low)));
   }
   if (axis.limits) layout.range = axis.log ? axis.limits.map(Math.log10) : [...axis.limits];
   if (axis.ticks) Object.assign(layout, { tickmode: "array", tickvals: axis.ticks.map(([at]) => at), ticktext: axis.ticks.map(([, text]) => plain(text)) });
