@@ -5,7 +5,8 @@
 - items/: tables, figures, maps and claims
 - statistics.py, ranks.py, verdict.py: who is ahead
 - chart.py: the description of a figure, which chart_drawing.py and the page's charts.js draw
-- page_data.py, *.j2, *.js: the page; overview.py: the page over all suites
+- page.html.j2, page_data.py: the page, with the scripts beside them
+- overview.py: the page over all suites
 - table.py, latex_tables.py, drawing.py, style.py: rendering
 - loaded_results.py: `tb.load_results`
 - benchmarks/: the reports of `kernels` and `rounds`
