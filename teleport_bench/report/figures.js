@@ -165,6 +165,7 @@ function makeExplorer(explorer) {
     const title = values.map((value, i) => settings[i].phrases[value]).join(", ");
     return onAxis({ title, y: { ...metrics[y], group: n }, lines, notes, targets: [] }, x(), { ...axes[x()], group: n }, methods);
   }
+  document.getElementById("waiting.").remove();
   const view = new View(document.getElementById("any.curve"), () => {
     let places = [[]];
     settings.forEach(({ titles }, i) => {

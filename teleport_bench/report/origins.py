@@ -61,9 +61,6 @@ class Provenance:
         """Yield warnings that the numbers may not be comparable, such as after a change of code."""
         results = self._results
         codes = [origin.code for origin in self._made]
-        commits = sorted({str(code.get("commit"))[:12] for code in codes})
-        if len(commits) > 1:
-            yield f"These runs were made by different code: commits {', '.join(commits)}."
         if dirty := sum(bool(code.get("dirty")) for code in codes):
             yield f"{dirty} of {len(codes)} runs were made by code with uncommitted changes."
         if results.suite.test_set_warning:

@@ -706,6 +706,16 @@ def test_a_second_verdict_on_a_paper_s_sentence_says_that_the_test_is_ours(claim
     ]
 
 
+@pytest.mark.parametrize("keys", [{}, {"difference": ["TELEPORTATION, k=1", "D-SGD"]}])
+def test_claims_lead_the_page_unless_a_difference_is_the_answer(claim, keys):
+    table = {"name": "t", "values": ["objective_gap"]} | keys
+    _, files = build(*claim(gap(0.5), lambda source: source.update(table=[table])))
+    top, rest = files["index.html"].decode().split('<nav aria-label="Contents">')
+    assert (CLAIM["text"][:-1] in top) == (not keys)
+    assert (rest.index('<h2 id="claims.">') < rest.index('<h2 id="tables.">')) == (not keys)
+    assert '<span class="verdict good">holds</span>' in rest
+
+
 def test_a_claim_links_to_the_figure_with_its_metric_and_both_methods(claim):
     def edit(source):
         source["figure"] = [

@@ -22,11 +22,13 @@ def test_the_page_warns_of_runs_with_different_code_or_data(hand):
         records[key] = Record.model_validate(content)
     page = build(suite, records)[1]["index.html"].decode()
     for words in (
-        f"These runs were made by different code: commits {'a' * 12}, {'b' * 12}.",
         "1 of 12 runs were made by code with uncommitted changes",
         "These runs read different versions of a data set of the same name.",
     ):
         assert words in page
+    top, made = page.split('<h2 id="made.">')
+    assert "The runs come from different commits" in top
+    assert [(c * 12 in top, c * 12 in made) for c in "ab"] == [(False, True)] * 2
 
 
 @pytest.mark.parametrize(
