@@ -478,7 +478,8 @@ def wrong_comparisons(suite: SuiteSpec, plan: SuitePlan) -> Iterator[str]:
     if suite.equal != "epochs":
         return
     specs = (spec for run in plan.reported for spec in run.variants.values())
-    if len({spec.problem.get("batch_size") for spec in specs} - {None}) > 1:
+    sizes = {(each.nodes, size) for each in specs if (size := each.problem.get("batch_size"))}
+    if len(sizes) > len(dict(sizes)):  # runs on other numbers of nodes are not compared
         yield (
             'equal = "epochs" gives runs with different batch sizes equally many batches, and not '
             'samples: remove equal, and set a budget such as rounds = "60 epochs"'

@@ -1,5 +1,6 @@
 """The settings of a run: complete, checked, and identified by a hash of all of them."""
 
+import functools
 import pydoc
 import re
 
@@ -162,17 +163,18 @@ CHANGED = {
 def test_runs_with_repeated_graphs_have_another_id():
     """Earlier releases repeated losses, Epidemic and random graphs after 64 rounds. Their records
     do not count as runs of today. Other runs, and those with an explicit period, keep their ids."""
-    assert spec().id == "bf4597c74d4a"
-    assert spec(TELEPORTATION).id == "4bab86df66f0"
+    earlier = functools.partial(spec, problem={"name": "quadratic", "draw_optimum": False})
+    assert earlier().id == "bf4597c74d4a"
+    assert earlier(base=TELEPORTATION).id == "4bab86df66f0"
     old = {"loss": "a4cba69969ee", "epidemic": "4c87880c8866", "random_regular": "23e80e57dad3"}
-    assert spec(loss=0.3).id != old["loss"]
-    assert spec(algorithm="epidemic").id != old["epidemic"]
-    assert spec(algorithm={"name": "epidemic", "period": 64}).id == old["epidemic"]
+    assert earlier(loss=0.3).id != old["loss"]
+    assert earlier(algorithm="epidemic").id != old["epidemic"]
+    assert earlier(algorithm={"name": "epidemic", "period": 64}).id == old["epidemic"]
     graph = {"name": "random_regular"}
-    assert spec(topology=graph).id != old["random_regular"]
-    assert spec(topology=graph | {"seed": 0}).id == old["random_regular"]
-    lossy = spec(loss=0.3).model_dump(mode="json")
-    assert RunSpec.model_validate(lossy).id == spec(loss=0.3).id
+    assert earlier(topology=graph).id != old["random_regular"]
+    assert earlier(topology=graph | {"seed": 0}).id == old["random_regular"]
+    lossy = earlier(loss=0.3).model_dump(mode="json")
+    assert RunSpec.model_validate(lossy).id == earlier(loss=0.3).id
     assert id_of({key: lossy[key] for key in lossy if key != "losses"}) == old["loss"]
 
 

@@ -108,7 +108,7 @@ def test_the_graph_follows_the_grid_and_can_be_tuned(tmp_path):
 
 
 def test_declared_spaces_know_the_graph(tmp_path):
-    rest = """[tune]\nseeds = [9]\nmetric = "objective_gap"\ntrials = 8\nlr = [0.1, 0.2]
+    rest = """[tune]\nseeds = [7, 8, 9]\nmetric = "objective_gap"\ntrials = 8\nlr = [0.1, 0.2]
 [[method]]\nalgorithm = "relaysgd"\n[[method]]\nalgorithm = "teleportation_walk"\nactive = 2"""
     trials = load(tmp_path, rest).tuning
     assert "graph" in {run.spec.topology["name"] for run in trials}

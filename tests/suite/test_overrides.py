@@ -218,7 +218,7 @@ OVERRIDES = {
     "stop=": "stop: expected a table",
     "lr=2024-01-01": "cannot have dates or times",
     f"problem.dim={'[' * DEEP}{']' * DEEP}": "tables or lists are nested",
-    f"problem.{'a.' * DEEP}b=3": "problem.a: unknown key 'a'",
+    f"problem.{'a.' * DEEP}b=3": "tables or lists are nested",
     "active=serach": "active: input should be a valid integer, got 'serach'",
 }
 

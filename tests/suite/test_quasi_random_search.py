@@ -180,7 +180,11 @@ def test_a_wrong_space_is_refused(declared, message):
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
-        ("trials = 9\nstages = 3\n", "", "line 8: a range of lr needs a number of trials"),
+        (
+            'trials = 9\nstages = 3\nstrategy = "box"\n',
+            "",
+            "line 8: a range of lr needs a number of trials",
+        ),
         ("trials = 9", "trials = 2", "line 7: .*3 stages need at least as many trials"),
         ("low = 0.01", "low = 0", "needs low > 0"),
         ("low = 0.01", "low = 2", "low < high"),
@@ -329,7 +333,7 @@ def test_other_ranges_keep_three_digits(ends):
 
 def test_an_option_that_no_method_searches_gives_a_warning(write, tmp_path):
     assert not tb.Suite.load(str(write(FILE))).search_warnings
-    with pytest.warns(tb.TeleportWarning, match="line 11: .*did you mean 'local_steps'"):
+    with pytest.warns(tb.TeleportWarning, match="line 12: .*did you mean 'local_steps'"):
         tb.run_suite(write(FILE.replace("local_steps", "local_step")), tmp_path, progress=False)
     assert "local_steps is not searched" in suite_of("dsgd").search_warnings[0]
     nested = suite_of("choco_sgd", "local_sgd", **{"algorithm.compressor.bit": [2, 4]})
@@ -361,7 +365,11 @@ def test_our_own_tasks_give_no_such_warnings():
 def test_a_later_stage_skips_invalid_trials_and_the_report_says_why(write, run, bench, tmp_path):
     path = write("""title = "Invalid"
 method = [{ algorithm = "dsgd" }]
-run = { nodes = 16, rounds = 30, problem = { name = "quadratic", zeta2 = 100.0 }, nesterov = true }
+[run]
+nodes = 16
+rounds = 30
+problem = { name = "quadratic", zeta2 = 100.0, draw_optimum = false }
+nesterov = true
 [tune]
 seeds = [100]
 metric = "objective_gap"

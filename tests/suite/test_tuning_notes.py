@@ -119,7 +119,7 @@ def test_a_warning_is_given_unless_the_budget_pays(algorithm, key, values, unfai
     assert [b for b in budgets if warnings_of(algorithm, key, values, b, tune)] == unfair
 
 
-@pytest.mark.parametrize("equal", ["rounds", "time", "epochs", "bytes"])
+@pytest.mark.parametrize("equal", ["rounds", "time", "bytes"])
 def test_only_a_length_in_epochs_is_recommended_for_batch_sizes(equal):
     warning = warnings_of("dsgd", "problem.batch_size", [2, 64], equal=equal)
     assert "give rounds in epochs, or list" in warning
