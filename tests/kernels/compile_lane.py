@@ -37,6 +37,8 @@ TARGETS = {
     "sm_120": GPUTarget("cuda", 120, 32),
     "gfx942": GPUTarget("hip", "gfx942", 64),
 }
+TABULATED = ["sm_80", "sm_90", "sm_100", "gfx942"]
+"""The devices of data centres. With more, the table would be too wide."""
 DTYPES = {
     "fp32": torch.float32,
     "bf16": torch.bfloat16,
@@ -355,13 +357,13 @@ def table() -> str:
     from tabulate import tabulate
 
     lines: dict[tuple[Any, ...], dict[str, str]] = {}
-    for row in facts([], usual):
+    for row in facts(TABULATED, usual):
         key = (row["op"], row["dtype"], row["graph"], row["kernel"])
         lines.setdefault(key, {})[row["target"]] = ", ".join(
             str(row[fact]) for fact in ("registers", "each", "before") if fact in row
         )
-    body = [[*key, *(line[name] for name in TARGETS)] for key, line in lines.items()]
-    header = ["op", "dtype", "graph and rows", "kernel", *TARGETS]
+    body = [[*key, *(line[name] for name in TABULATED)] for key, line in lines.items()]
+    header = ["op", "dtype", "graph and rows", "kernel", *TABULATED]
     return f"""# What the kernels compile to
 
 Registers a thread, by Triton {triton.__version__}, for devices that were not there; then, where the
