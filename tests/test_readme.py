@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import runpy
 import tomllib
@@ -18,7 +19,8 @@ ROOT = Path(__file__).parents[1]
 README = (ROOT / "README.md").read_text("utf-8")
 PAPER = "results/paper/README.md"
 
-MACHINE = "intel-r-xeon-r-processor-2-00ghz-1-thread"  # of docs/results/speed.md
+MACHINE = "intel-r-xeon-r-processor-2-00ghz-1-thread"  # of the rounds in docs/results/speed.md
+OF_KERNELS = "amd-epyc-1-thread", "amd-epyc-2-threads"
 
 
 def blocks(language: str) -> list[str]:
@@ -91,16 +93,45 @@ def test_the_number_of_methods_is_that_of_the_registry() -> None:
 
 
 def test_the_speed_of_the_kernels_is_the_measured_one() -> None:
-    cases = pd.read_csv(ROOT / f"results/kernels/{MACHINE}/benchmark.csv")
+    cases = pd.read_csv(ROOT / f"results/kernels/{OF_KERNELS[0]}/benchmark.csv")
     cases = cases.query("dtype == 'float32' and graph in ('ring', 'exponential')")
-    rounds = cases.query("op == 'sgd_mix' and params == 25_450 and who == 'torch'")
+    rounds = cases.query("op == 'sgd_mix' and params == 25_450 and who != 'teleport_kernels'")
     for of_method in (rounds["variant"].isna(), rounds["variant"] == "16 active"):
         leads = rounds[of_method]["times_ours"]
         assert len(leads) == 4 * 2
         assert_quoted("README.md", f"{leads.min():.1f} to {leads.max():.1f}")
     on_ring = cases[cases["variant"].isna()].query("graph == 'ring'")
-    gossip = on_ring.query("op == 'gossip_mix' and who != 'torch' and params == 250_000")
+    gossip = on_ring.query("op == 'gossip_mix' and who == 'teleport_kernels' and params == 250_000")
     assert_quoted("README.md", f"{gossip['times_copy'].item():.1f} times")
+
+
+def test_the_sample_of_the_kernels_has_the_ratios_of_the_page_on_speed() -> None:
+    cases = pd.read_csv(ROOT / f"results/kernels/{OF_KERNELS[0]}/benchmark.csv")
+    cases = cases.query("rows == 64 and params == 25_450 and dtype == 'float32' and who == 'torch'")
+    (sample,) = (block for block in blocks("text") if "torch / ours" in block)
+    shown = [line.split()[-1].removeprefix("~") for line in sample.splitlines()[2:]]
+    assert sorted(shown) == sorted(cases["times_ours"].map("{:.2f}".format))
+
+
+def _gains_of_the_optimiser() -> dict[tuple[str, int], list[str]]:
+    """Return by model and parameters the gains over both loops, on one and then two threads."""
+    gains: dict[tuple[str, int], list[str]] = {}
+    for machine in OF_KERNELS:
+        path = ROOT / f"results/kernels/{machine}/optimiser/benchmark.json"
+        for entry in json.loads(path.read_bytes())["benchmarks"]:
+            if (facts := entry["extra_info"])["who"] != "GossipSGD":
+                gain = _two_digits(str(facts["times_ours"]))
+                gains.setdefault((facts["model"], facts["params"]), []).append(gain)
+    return gains
+
+
+def test_the_gain_of_the_optimiser_is_the_measured_one() -> None:
+    page = (ROOT / "docs/results/speed.md").read_text("utf-8")
+    for (model, params), gains in _gains_of_the_optimiser().items():
+        assert f"| {params:,} | {' | '.join(gains)} |" in page
+        if model == "mlp":
+            assert_quoted("README.md", "16 MLPs", f"{gains[0]} times")
+            assert_quoted("kernels/README.md", f"{gains[0]} times", f"{gains[1]} times")
 
 
 def test_the_largest_factors_compare_methods_on_the_same_graph() -> None:
@@ -163,20 +194,21 @@ def test_the_speed_of_each_kind_of_module_is_the_measured_one() -> None:
 
 
 def test_the_page_on_speed_has_the_numbers_of_the_tables_that_it_links() -> None:
-    page, results = (ROOT / "docs/results/speed.md").read_text(), ROOT / "results"
+    page, results = (ROOT / "docs/results/speed.md").read_text("utf-8"), ROOT / "results"
 
     def rows(text: str) -> list[list[str]]:
-        table = re.sub(r"[`~]", "", text)
+        table = re.sub(r"[`~†]", "", text)
         return [_cells(line)[1:-1] for line in table.splitlines() if re.match(r"\| [^-:]", line)]
 
     def measured(name: str) -> list[list[str]]:
-        return rows((results / name).read_text())
+        return rows((results / name).read_text("utf-8"))
 
     rounds = measured(f"rounds/{MACHINE}/tables/updates.md")
     expected = [[row[0], row[2], row[3]] for row in rounds if row[1] == "64"]
-    expected += measured(f"kernels/{MACHINE}/tables/rivals.md")
-    # the study without a compiler stores no table
-    tables = re.sub(r"(?s)### Without.*?\n## ", "", page.partition("## Large experiments")[0])
+    for machine in OF_KERNELS:
+        expected += measured(f"kernels/{machine}/tables/rivals.md")
+    tables = page.partition("## Mixing kernels")[2].partition("## Large experiments")[0]
+    tables = re.sub(r"(?s)### (Without|Random).*?\n## ", "", tables)  # studies store no table
     shown = [row for row in rows(tables) if row[0] not in ("model", "op")]
     assert len(shown) >= 21
     rounded = [[_two_digits(cell) for cell in row] for row in expected]
