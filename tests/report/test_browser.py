@@ -1,5 +1,6 @@
 """The page in a browser: what can be clicked works, and what is shown is right and can be read."""
 
+import itertools
 import json
 import re
 import shutil
@@ -173,6 +174,22 @@ def test_a_logarithmic_axis_has_several_whole_labels(open_built, hand, values):
     assert log
     assert len(ticks) >= 3
     assert all(0.999 * low <= tick <= 1.001 * high for tick in ticks)
+
+
+@pytest.mark.parametrize("phone", [False, True])
+def test_the_labels_of_a_logarithmic_x_do_not_overlap(reader, page, phone):
+    script = """const plot = document.querySelector("#curves .plot");
+        const axis = { label: "bytes", log: true, numbers: "bytes", limits: arguments[0] };
+        const layout = axisLayout(axis, [], plot._fullLayout.xaxis._length, false);
+        const xaxis = { ...plot.layout.xaxis, ...layout, autorange: false };
+        return Plotly.relayout(plot, { xaxis }).then(() =>
+            [...plot.querySelectorAll(".xtick text")].map((e) => e.getBoundingClientRect()))"""
+    reader.open(page, "#curves?curves.x=bytes_total", phone=phone)
+    for decades in (1.5, 2.4, 2.6, 3.3, 5, 9):
+        boxes = reader.ask(script, [8e5, 8e5 * 10**decades])
+        boxes.sort(key=lambda box: box["left"])
+        assert len(boxes) >= 2
+        assert all(a["right"] <= b["left"] for a, b in itertools.pairwise(boxes)), decades
 
 
 def test_a_figure_is_saved_as_it_is_shown(reader, page, results):
