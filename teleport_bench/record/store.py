@@ -175,7 +175,8 @@ class Store:
         suite, records = self.report / SUITE_FILE, self.folder / RECORDS_FILE
         with contextlib.suppress(OSError):  # whoever reads the folder says what is wrong with it
             packed = records.stat() if records.exists() else None
-            return suite.read_bytes(), packed and (packed.st_mtime_ns, packed.st_size)
+            stored = suite.read_bytes() if suite.is_file() else None  # a pipe might never end
+            return stored, packed and (packed.st_mtime_ns, packed.st_size)
         return None
 
     @contextlib.contextmanager
