@@ -46,8 +46,8 @@ def test_only_the_runs_whose_time_is_shown_go_alone(item, tmp_path):
 def test_the_page_only_offers_the_measured_time_of_runs_that_went_alone(alone, tmp_path):
     results = tb.run_suite(SUITE | CURVES | {"alone": alone}, tmp_path, progress=False)
     assert len(timed_methods(results)) == 3 * alone
-    (file,) = tmp_path.rglob("suite.json")
-    assert ("measured time" in file.with_name("index.html").read_text("utf-8")) == alone
+    axes = results.figure(CURVES["figure"][0]["name"]).chart.other_axes.values()
+    assert any("measured time" in axis.label for axis in axes) == alone
 
 
 def test_a_table_of_times_that_is_added_later_repeats_its_runs_alone(tmp_path):
