@@ -79,7 +79,14 @@ def test_a_short_run_does_not_win_by_missing_the_target_early(tmp_path):
     "written",
     [
         source(),
-        source(5, metric="objective_gap", trials=4, stages=2, lr={"low": 0.1, "high": 0.101}),
+        source(
+            5,
+            metric="objective_gap",
+            strategy="box",
+            trials=4,
+            stages=2,
+            lr={"low": 0.1, "high": 0.101},
+        ),
     ],
     ids=["target", "narrow range"],
 )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -155,7 +156,7 @@ def test_texts_of_records_are_escaped_and_add_no_columns(
         damage(hostile)
     assert bench("report", "suite", "--out", hostile.parent).code == 0
     page = (hostile / "index.html").read_text()
-    assert page.count("<script") == 2  # the page's own, and its data
+    assert re.findall(r'<script(?! type="text/plain")', page) == ["<script"]  # the page's own
     assert page.count("&lt;script") > 5
     assert (hostile / "tables" / "gap.md").read_bytes() == tables
 
@@ -166,7 +167,7 @@ def test_errors_of_failed_runs_are_escaped_on_the_page(
     of_records(lambda r: r | {"status": "failed", "curves": {}, "error": HOSTILE})(hostile)
     assert bench("report", "suite", "--out", hostile.parent).code == 1
     page = (hostile / "index.html").read_text()
-    assert page.count("<script") == 2  # the page's own, and its data
+    assert re.findall(r'<script(?! type="text/plain")', page) == ["<script"]  # the page's own
     assert f"failed: {HOSTILE}" in page.replace("&lt;", "<").replace("&gt;", ">")
 
 

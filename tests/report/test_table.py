@@ -60,8 +60,9 @@ def test_a_table_too_wide_for_a_terminal_has_a_part_for_each_metric():
     assert len(table.terminal(200).splitlines()) == 4
     above, below = re.findall(r"<tr>(.*?)</tr>", table.html(), re.DOTALL)[:2]
     assert re.findall(r'colspan="(\d)"[^>]*>([^<]*)', above) == [
-        *(("1", ""), ("2", groups[1]), ("2", groups[3])),
+        *(("2", groups[1]), ("2", groups[3])),
     ]
+    assert above.startswith("<th></th>")
     assert [text.strip() for text in re.findall(r">([^<]*)</th>", below)] == short
 
 

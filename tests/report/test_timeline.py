@@ -29,7 +29,7 @@ def spec(algorithm: Any, **given: Any) -> tb.RunSpec:
     [
         (spec("dsgd"), 1 - 6 / (4 * 3.5), 0),
         (spec({"name": "local_sgd", "local_steps": 2}), 1 - 12 / (4 * 6.5), 0),
-        (spec("allreduce"), 1 - 6 / (4 * (3 + 6 * 0.5)), 0),
+        (spec("allreduce"), 1 - 6 / (4 * (3 + 2 * 0.5)), 0),  # two steps of doubling
         (spec("swift", network=NETWORK), 0, 0),  # a message arrives before the next update
     ],
     ids=str,

@@ -68,7 +68,9 @@ def test_the_terminal_and_the_page_begin_with_the_first_table_that_has_a_differe
     assert lines[3].endswith("A wins (test accuracy, mean model).")
     assert "\n".join(lines[:3]) in "\n".join(terminal_summary("T", tables, 200))
     page = " ".join("".join(Page(files["index.html"].decode()).texts).split())
-    assert " ".join(" ".join(lines).split()) in page
+    top, _, below = page.partition(" ".join(VERDICT.split()))
+    assert "A wins" not in top + below[:200]  # the claim only comes after the tables
+    assert "A wins" in below
 
 
 def test_claims_come_first_without_a_difference_and_name_graphs_as_a_paper_does(results):
