@@ -149,7 +149,7 @@ METHODS = {
 SETTINGS = {
     "direct": {"all_reduce": "direct"},
     "fastest": {"all_reduce": "fastest"},
-    "overhead": {"overhead": 0.1},
+    "overhead": {"all_reduce": "ring", "overhead": 0.1},
     "links": {"links": "torus"},
     "overlap": {"overlap": True},
     "all but links": {"all_reduce": "fastest", "overhead": 0.1, "overlap": True},

@@ -176,7 +176,7 @@ class Protocol:
             ways = self._graph.all_reduces(groups, size, whole or size)
             task.parts = [(self._models, self._fastest(ways))]
             return task
-        name = self.network.get("all_reduce", "ring")
+        name = self.network.get("all_reduce", "fastest")
         task.parts = []
         for nodes in groups:
             forms = all_reduces(nodes, size, whole or size)
