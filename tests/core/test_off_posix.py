@@ -9,7 +9,7 @@ from pathlib import Path
 IMPORT_ALL = """\
 import builtins, importlib, os, pkgutil, sys
 
-import numpy, psutil, pydantic, torch  # which may use them on this system
+import numpy, psutil, pydantic, torch._dynamo  # which may use them on this system
 
 real = builtins.__import__
 

@@ -11,11 +11,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import torch
 
 import teleport_bench as tb
 import teleport_kernels as tk
-from teleport_bench.distributed.threads import Mailboxes
 
 
 def test_every_warning_has_a_class_of_ours() -> None:
@@ -36,17 +34,18 @@ def test_every_warning_has_a_class_of_ours() -> None:
     [
         ({"category": tb.TeleportWarning}, []),
         ({"message": "teleport_bench: "}, []),
-        ({"category": RuntimeWarning}, ["schedule"]),
+        ({"category": RuntimeWarning}, ["gets none of"]),
         ({"category": UserWarning}, ["own graph"]),
     ],
 )
 def test_filters_select_warnings(ignored: dict[str, Any], shown: list[str]) -> None:
     with warnings.catch_warnings(record=True, action="always") as caught:
         warnings.filterwarnings("ignore", **ignored)
-        tb.RunSpec(
+        spec = tb.RunSpec(
             algorithm="allreduce", topology="star", nodes=4, problem="quadratic", lr=1, rounds=1
         )
-        tb.Node(torch.nn.Linear(1, 1), lr=0.1, schedule="cosine", wire=Mailboxes(1).wire(0))
+        compute = [{"share": 0.99, "value": 1.0}, {"share": 0.01, "value": 9.0}]
+        tb.simulate(spec, tb.Network(compute=compute))
     assert len(caught) == len(shown)
     assert all(words in str(warning.message) for words, warning in zip(shown, caught, strict=True))
 

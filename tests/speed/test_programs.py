@@ -30,6 +30,7 @@ PROGRAMS = {
     "studies/grouped_convolutions.py": (["small_cnn", "--turns=1"], "small_cnn"),
     "studies/many_nodes.py": (["--nodes=16"], "GiB"),
     "studies/tasks.py": (["seeds", "quadratic"], "quadratic"),
+    "studies/threads.py": (["--cases=2", "--turns=1"], "torch"),
     "studies/traffic.py": (["lenet"], "operations"),
 }
 """The arguments of each program, and words of its output."""
