@@ -233,8 +233,10 @@ def test_the_findings_have_the_leads_over_the_best_dsgd_on_256_nodes():
     assert max(abs(lead(graph, 256)) for graph in ("base", "exponential")) < 1
 
 
-def test_the_lead_after_equal_bytes_follows_from_the_raw_records():
-    own, rival = on_cifar10("base", "teleportation", 16), on_cifar10("base", "dsgd", 256, "budget")
+@pytest.mark.parametrize("algorithm", ["dsgd", "dsgd_compressed"])
+def test_the_lead_after_equal_bytes_follows_from_the_raw_records(algorithm):
+    own = on_cifar10("base", "teleportation", 16)
+    rival = on_cifar10("base", algorithm, 256, "budget")
     budget, sent = (each["curves.bytes_total"].str[-1].mean() for each in (own, rival))
     assert sent <= budget < sent + sent / rival["spec.rounds"].mean()  # no further round fits
     assert has_row(PAGE, paired_lead(final_accuracies(own), final_accuracies(rival), digits=2))
