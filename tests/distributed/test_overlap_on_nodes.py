@@ -163,12 +163,12 @@ def test_the_next_holder_computes_while_the_present_one_does(together, algorithm
             both.wait()
 
     overlapped = together(lambda wire: train(wire, t + 3, compute, form=form, **settings), N)
-    assert overlapped == together(lambda wire: train(wire, t + 3, **settings), N)
+    assert overlapped == together(lambda wire: train(wire, t + 3, form="simple", **settings), N)
 
 
 @pytest.mark.parametrize("settings", [{"algorithm": "teleportation", "momentum": 0.5}, AHEAD])
 def test_a_fused_node_has_the_averages_of_a_simple_one(together, settings, tmp_path):
-    settings = settings | {"active": 4, "topology": "ring"}
+    settings = settings | {"active": 4, "topology": "ring", "form": "simple"}
 
     def change(node):
         if node.round == 3:
