@@ -271,7 +271,7 @@ def section(method: Entry[Any]) -> str:
     if method.options.model_fields:
         text += f"\n{options(method, Words())}"
     optimizers = {
-        f"`{entry.name}`": {"optimizer": entry.name}
+        f"`{entry.name}`": {"optimizer": entry.name, "problem": MLP}
         for entry in OPTIMIZERS
         if of_this_package(entry.component)
     }

@@ -238,7 +238,7 @@ def test_the_lead_after_equal_bytes_follows_from_the_raw_records(algorithm):
     own = on_cifar10("base", "teleportation", 16)
     rival = on_cifar10("base", algorithm, 256, "budget")
     budget, sent = (each["curves.bytes_total"].str[-1].mean() for each in (own, rival))
-    assert sent <= budget < sent + sent / rival["spec.rounds"].mean()  # no further round fits
+    assert 0.998 * budget < sent <= budget  # whole rounds, and whole megabytes for each node
     assert has_row(PAGE, paired_lead(final_accuracies(own), final_accuracies(rival), digits=2))
 
 

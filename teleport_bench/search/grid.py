@@ -88,6 +88,7 @@ def step_sizes_beyond(end: float, inner: float, count: int) -> list[float]:
     id. One whose digits never end gets three, or as many as the two given values have.
 
     Examples:
+        >>> from teleport_bench.search.grid import step_sizes_beyond
         >>> step_sizes_beyond(0.3, 0.1, 2), step_sizes_beyond(0.1, 0.3, 2)
         ([0.9, 2.7], [0.0333, 0.0111])
     """
