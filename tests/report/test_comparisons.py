@@ -184,7 +184,7 @@ def test_swapping_a_pair_mirrors_it(results, seed):
         ({"problem": [RUN["problem"], {"name": "quadratic", "dim": 3}]}, {"problem.dim"}, set()),
         ({"message_loss": [0, 0.5], "active": [2, 3]}, {"loss", "active"}, set()),
     ],
-    ids=str,
+    ids=lambda value: str(sorted(value) if isinstance(value, set) else value),
 )
 def test_the_roles_of_a_grid(grid, swept, following):
     for run in planned(
