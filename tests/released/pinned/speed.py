@@ -3,6 +3,7 @@
 import functools
 import json
 import lzma
+import os
 import re
 import subprocess
 import sys
@@ -66,7 +67,11 @@ def benchmark_json(kept):
 def pytest_in_checkout(*words):
     options = ["-q", "-p", "no:cacheprovider", f"--benchmark-storage={Path('storage').resolve()}"]
     words = [sys.executable, "-B", "-m", "pytest", *options, "--device=cpu", *map(str, words)]
-    return subprocess.run(words, cwd=ROOT, check=True, capture_output=True, text=True).stdout
+    # pytest-benchmark switches itself off in a worker of xdist
+    env = {key: value for key, value in os.environ.items() if not key.startswith("PYTEST_XDIST")}
+    done = subprocess.run(words, cwd=ROOT, env=env, check=False, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout[-2000:] + done.stderr
+    return done.stdout
 
 
 def benchmark_ids():
