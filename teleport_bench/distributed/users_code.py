@@ -9,8 +9,6 @@ from teleport_bench.core.registry import of_this_package
 from teleport_bench.engine.seeded_steps import SeededSteps
 from teleport_bench.spec.run import Run
 from teleport_bench.steps.facts import StepFacts
-from teleport_bench.steps.rehearsal import Doubt
-from teleport_bench.steps.users_code import warn
 
 
 def seeded_steps_of(run: Run, facts: StepFacts, n_processes: int) -> SeededSteps:
@@ -18,7 +16,7 @@ def seeded_steps_of(run: Run, facts: StepFacts, n_processes: int) -> SeededSteps
 
     Raises:
         UserError: If the messages of its compressor do not have the size that it declares, or
-            if it needs the rows of other processes.
+            if it may compute something else than in a simulation.
     """
     cpu = torch.device("cpu")
     if not run.has_users_code:
@@ -28,7 +26,6 @@ def seeded_steps_of(run: Run, facts: StepFacts, n_processes: int) -> SeededSteps
         # a message of an unexpected size would abort the receiving process
         pack_sample(compressor, run.problem.n_params)
     code = run.users_code(facts)
-    if n_processes > 1 and (reason := code.reason_to_run_alone) and Doubt.PICKS.value not in reason:
+    if n_processes > 1:
         code.check_divisible()
-        warn(f"real nodes may end with other results than a simulation, because {reason}")
     return SeededSteps(run.spec.seed if code.may_draw else None, cpu)

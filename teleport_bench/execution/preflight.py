@@ -11,9 +11,15 @@ from teleport_bench.core.strict_model import Loc
 from teleport_bench.core.waiting import with_progress
 from teleport_bench.data import load
 from teleport_bench.problems.learning import Learning
-from teleport_bench.spec.checks import check_declared_values, check_signatures
+from teleport_bench.spec.checks import changes_of_messages, check_declared_values, check_signatures
 from teleport_bench.spec.components import problem_of
-from teleport_bench.spec.run import RunSpec, check_attack, check_graph, check_minimum
+from teleport_bench.spec.run import (
+    RunSpec,
+    check_attack,
+    check_conditions,
+    check_graph,
+    check_minimum,
+)
 from teleport_bench.suite.mistakes import FaultyRun, SuiteError
 
 # The paths of the settings on which checks depend.
@@ -84,6 +90,9 @@ class _Preflight:
         passes(parts, lambda: check_signatures(spec), ("algorithm",))
         graph = ("graph", spec.algorithm, spec.topology, spec.nodes, spec.active)
         passes(graph, lambda: check_graph(spec), ("algorithm",), ("topology",), NODES, ("active",))
+        if not faulty:
+            faults = spec.away, spec.message_losses, *changes_of_messages(spec)
+            passes((*graph, *faults), lambda: check_conditions(spec))
         problem = problem_of(spec)
         attack = ("attack", spec.problem, spec.byzantine)
         shards = ("shards", spec.problem, spec.precision, spec.nodes)

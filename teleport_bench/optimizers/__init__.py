@@ -63,6 +63,16 @@ class Optimizer(ABC):
             tensor([[ 1., -1.]])
         """
 
+    def tb_check(self, layers: Layers) -> None:  # noqa: B027
+        """Raise UserError before a run if the optimiser does not fit its model; by default it does.
+
+        Args:
+            layers: The tensors of the model.
+
+        Example:
+            >>> tb.OPTIMIZERS["adamw"].component().tb_check(tb.Layers.of({"bias": (1,)}))
+        """
+
     def tb_decayed(self, x: Tensor) -> Tensor:
         """Return what the weight decay lambda multiplies, for layers with their own learning rates.
 

@@ -100,6 +100,9 @@ class Muon(Optimizer):
                 directions.append(self.adamw_factor * direction)
         return layers.join(directions)
 
+    def tb_check(self, layers: Layers) -> None:
+        self.choose_matrices(layers)
+
     def tb_decayed(self, x: Tensor) -> Tensor:
         if self.adamw_factor == 1:
             return x

@@ -187,16 +187,10 @@ class UsersCode:
                 )
 
     def check_divisible(self) -> None:
-        """Raise UserError unless the rows of the run can be divided among processes."""
+        """Raise UserError unless several processes compute what a simulation of the run does."""
         for name, facts in self._facts.items():
-            finding = facts.row_finding()
-            # Each process seeds the global generators in its own way, which is as good as any.
-            is_counting = finding is RowFinding.COUNTS and not facts.first.draws
-            if finding is RowFinding.COUPLES or (
-                is_counting and needs_all_rows(facts.step, facts.first)
-            ):
-                assert finding
-                raise UserError(f"a process only has its own nodes, but {name} {finding.value}")
+            if obstacle := _obstacle_to_division(facts, is_step=facts is self._step):
+                raise UserError(f"a process only has its own nodes, but {name} {obstacle}")
 
     def cautions(self) -> Iterator[str]:
         """Describe the settings that the step ignores."""
@@ -229,6 +223,25 @@ class UsersCode:
         """Whether the user's `start` has left out the state of the optimiser."""
         has_own_start = type(self._algorithm).start is not Algorithm.start  # type: ignore[union-attr]
         return has_own_start and all(each.name != "momentum" for each in self._step.state(0))
+
+
+def _obstacle_to_division(facts: StepFacts, *, is_step: bool) -> str | None:
+    """Say why code may compute something else if it only gets the rows of one process.
+
+    An optimiser, compressor or mixing rule may draw random numbers, since it treats each row on its
+    own. A step could take one number as a coin that all nodes share.
+    """
+    finding = facts.row_finding()
+    seen = facts.first
+    if finding is RowFinding.COUNTS and (seen.draws or not needs_all_rows(facts.step, seen)):
+        finding = None
+    if finding:
+        return finding.value
+    if is_step and seen.draws:
+        return "draws from a global random generator: use r.normal() or r.uniform()"
+    if is_step and seen.doubt is Doubt.READS:
+        return "reads values into Python, where they could decide for all nodes: use torch.where"
+    return None
 
 
 class _Calling(StandIn):

@@ -514,7 +514,6 @@ def notes_on(suite: SuiteSpec, plan: SuitePlan, source: dict[str, Any]) -> Itera
     networks = networks_of(suite, varied, decides_runs=depends_on_network(source))
     variants = [spec for run in plan.reported for spec in run.variants.values()]
     yield from notes_on_methods(suite, variants, networks)
-    yield from wrong_comparisons(suite, plan)
     # The notes depend only on these settings, so one run of each combination is enough.
     representatives = {}
     for run in plan.reported:

@@ -9,10 +9,6 @@ from teleport_bench.algorithms.node_momentum import is_buffered
 from teleport_bench.benchmark.rules import _uses_gradients_of_idle_nodes
 from teleport_bench.engine.fleet import Fleet
 
-pytestmark = [
-    pytest.mark.filterwarnings("ignore:.*does not declare whether it supports"),
-]
-
 BUFFERED = {entry.name: entry.component for entry in tb.ALGORITHMS if is_buffered(entry.component)}
 EXACT = {"name": "quadratic", "dim": 6, "zeta2": 2.0, "sigma2": 0.0, "mu": 0.3}
 SAMPLED = {"name": "scaffold", "sampled": 2}

@@ -184,7 +184,6 @@ def test_a_node_sends_one_byte_to_say_whether_a_message_follows(together, rounds
     assert sent == counted + rounds * 2 * 2 * N
 
 
-@pytest.mark.filterwarnings("ignore:.*real nodes may end with other results")
 def test_a_width_that_depends_on_values_is_refused(together):
     def step(state, r):
         r.mix(state["x"][:, r.mean(r.gradient(state["x"]))[0] > 0])
@@ -192,6 +191,8 @@ def test_a_width_that_depends_on_values_is_refused(together):
 
     spec = a_run(step)
     with pytest.raises(UserError, match="must know both in advance"):
+        together(lambda wire: execute(spec, wire), 1)
+    with pytest.raises(UserError, match="reads values into Python"):
         together(lambda wire: execute(spec, wire), 2)
 
 

@@ -41,14 +41,13 @@ class Overlong(PackedHalf):
         return n_params
 
 
-class Noisy(tb.Algorithm):
-    """Noise before and after a gossip."""
+class Noisy(tb.Optimizer):
+    """SGD with noise."""
 
-    label = "Noisy"
+    vectors = 0
 
-    def step(self, state: Any, r: Any) -> Any:
-        x = r.mix(state["x"] + torch.randn_like(state["x"]))
-        return {"x": x + torch.randn_like(x)}
+    def direction(self, grad: Any, kept: Any, step: Any) -> Any:
+        return grad + 1000 * torch.randn_like(grad)
 
 
 def choco_with(compressor: type[tb.Compressor]) -> tb.RunSpec:
@@ -73,10 +72,9 @@ def test_a_message_of_another_size_is_refused(together: Callable[..., list[Any]]
         together(lambda wire: execute(spec, wire), 2)
 
 
-@pytest.mark.filterwarnings("ignore:.*real nodes may end with other results")
 def test_each_process_draws_its_own_seeded_numbers(together: Callable[..., list[Any]]) -> None:
-    tb.ALGORITHMS.register("noisy")(Noisy)
-    spec = tb.RunSpec(algorithm="noisy", **SHARED)
+    tb.OPTIMIZERS.register("noisy")(Noisy)
+    spec = tb.RunSpec(algorithm="dsgd", optimizer="noisy", **SHARED)
 
     def consensus(processes: int) -> float:
         first, *_ = together(lambda wire: execute(spec, wire), processes)
@@ -86,13 +84,16 @@ def test_each_process_draws_its_own_seeded_numbers(together: Callable[..., list[
     assert consensus(4) == consensus(4) > 1
 
 
-@pytest.mark.filterwarnings("ignore:.*real nodes may end with other results")
 @pytest.mark.parametrize(
     ("change", "is_refused"),
     [
         (lambda g, _: g.mean(0).expand_as(g), True),
         (lambda g, _: g / len(g), True),
         (lambda g, r: g / r.mean(g).norm(), True),
+        (lambda g, _: g * torch.rand(()), True),  # a coin that the simulated nodes share
+        (lambda g, _: g + torch.randn_like(g), True),
+        (lambda g, _: g / 2 if g.max() > 1e9 else g, True),
+        (lambda g, r: g * r.uniform(1, shared=True), False),
         (lambda g, r: g / r.mean(g).abs().max(), False),
         (lambda g, r: g * r.step_sizes()[0], False),
     ],

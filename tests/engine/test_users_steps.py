@@ -18,6 +18,7 @@ import torch
 import teleport_bench as tb
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.engine.groups import group
+from teleport_bench.execution.preflight import mistakes_with_data
 from teleport_bench.models.seeding import generator_states
 from teleport_bench.record import checkpoint
 from teleport_bench.record.corrections import faults_of
@@ -340,3 +341,37 @@ def test_outages_are_refused_until_the_step_declares_them() -> None:
     away = spec(away={"share": 0.2, "spell": 3})  # a stored one can still be read
     with pytest.raises(tb.UserError, match="set supports_outages = True if it does"):
         tb.run(away)
+
+
+UNUSUAL_GOSSIP = [
+    ({"message_loss": 0.2}, "supports_message_faults", True),
+    ({"noise": 0.1}, "supports_message_faults", True),
+    ({"topology": "one_peer_exponential"}, "needs_static_graph", False),
+]
+
+
+def with_copy(_, state, r):
+    """Gossips on a copy of the model, as methods with compression do."""
+    copy = r.combine((0.5, state.get("copy", state["x"])), (0.5, state["x"]))
+    y = r.sgd_step(state["x"], r.gradient(state["x"]), None)
+    return {"x": r.combine((1, y), (0.5, r.differences(copy))), "copy": copy}
+
+
+@pytest.mark.parametrize(("settings", "attribute", "allows"), UNUSUAL_GOSSIP)
+def test_a_step_with_a_copy_must_declare_unusual_gossip(settings, attribute, allows):
+    register(with_copy)
+    asks = rf'keeps state\["copy"\], but .* set {attribute} = {allows} if it does'
+    with pytest.raises(tb.UserError, match=asks):
+        tb.run(spec(**settings))
+    specs = [spec(), spec(**settings)]
+    assert len(mistakes_with_data(specs)) == 1  # so a suite stops before its first run
+    register(with_copy, **{attribute: allows})
+    assert tb.run(spec(**settings)).status == "finished"
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("settings", [settings for settings, *_ in UNUSUAL_GOSSIP])
+def test_a_step_that_remembers_nothing_needs_no_declaration(settings):
+    register_changing_gradients(lambda g, _: g)
+    built_in = tb.run(spec(algorithm="dsgd", **settings), "cpu", "off")
+    assert tb.run(spec(**settings), "cpu", "off").curves == built_in.curves
