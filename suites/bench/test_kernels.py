@@ -41,6 +41,9 @@ CACHED = 16, 1000
 """Rows and parameters that a core's second-level cache holds, with their gradients and results."""
 SAMPLE_SECONDS = 2e-3
 """Shorter calls are repeated until a sample takes this long."""
+WARMING_CALLS = 4
+"""The untimed calls before a short sample. The last cache of an AMD EPYC takes so many to adapt to
+an entrant, whose second call may still take three times as long."""
 PROBE_CALLS = 20
 """The calls of a CUDA graph whose time tells how many a sample needs."""
 SCRATCH = "scratch"
@@ -214,6 +217,7 @@ class CallTimer:
             seconds(call, device)  # the first call of a kernel loads it
         once = seconds(call, device)
         self._is_short = once < 5 * SAMPLE_SECONDS
+        self._warming = 1 if brief else WARMING_CALLS
         if brief:
             self.repeat = 1
         elif not self._is_short:
@@ -229,7 +233,7 @@ class CallTimer:
 
     def __call__(self) -> float:
         if self._is_short:  # the tensors may fit into a cache, which has a rival's now
-            seconds(self._call, self._device)
+            seconds(self._call, self._device, self._warming)
         return seconds(self._sample, self._device) / self.repeat
 
 
