@@ -32,11 +32,22 @@ template <class T, class A> void step_whole(const Pass<T, A>& p, A* y, int64_t p
     });
 }
 
+// Tell whether prefetching pays in sums of whole rows of type Y. It gains up to a third where they would
+// wait for their loads, and else costs a fifth.
+template <class Y, class T, class A> bool waits_for_memory(const Pass<T, A>& p) {
+    const int64_t row_bytes = p.width * sizeof(Y), bytes = p.k * row_bytes;
+    const bool exceeds_cache = bytes > 2 * CACHE * p.threads;
+    // Along a long row, loads run ahead by themselves, unless half precision gives them more work.
+    if (row_bytes > LONG) return p.target || (exceeds_cache && sizeof(Y) == 2);
+    // So do those of many neighbours that have only a strip.
+    if (p.width <= p.STRIP && p.indptr[p.k] > 12 * p.k) return false;
+    return exceeds_cache && (p.is_scattered() || bytes >= LAST_CACHE);
+}
+
 // Sum all rows from y, whose rows lie `pitch` apart.
 template <class T, class A, class Y> void sum_whole(const Pass<T, A>& p, const Y* y, int64_t pitch) {
     auto results = p.results(0, 0, p.width);
-    const bool is_large = p.k * p.width * int64_t(sizeof(Y)) > 2 * CACHE * p.threads;
-    results.from_memory = results.to_memory = is_large || p.target;
+    results.from_memory = waits_for_memory<Y>(p);
     p.in_pieces(p.k, [&](int64_t, int64_t first, int64_t last) {
         p.template sum<false>(results, y, pitch, first, last);
     });
@@ -51,9 +62,7 @@ template <class T, class A> void sum_chunk(Pass<T, A> p, const Chunks& chunks, c
     int64_t* const places = buffer.data;
     for (int64_t e = 0; e < entries; ++e) places[e] = chunks.place_of(p.indices[first + e]);
     p.indices = places - first;
-    auto results = p.results(0, 0, p.width);
-    results.to_memory = true;
-    p.template sum<false>(results, y, p.width, begin, end);
+    p.template sum<false>(p.results(0, 0, p.width), y, p.width, begin, end);
 }
 
 // Step and sum in one pass over memory, chunk after chunk. Return false if many neighbours are distant.
