@@ -35,13 +35,14 @@ template <class T, class A> void step_whole(const Pass<T, A>& p, A* y, int64_t p
 // Tell whether prefetching pays in sums of whole rows of type Y. It gains up to a third where they would
 // wait for their loads, and else costs a fifth.
 template <class Y, class T, class A> bool waits_for_memory(const Pass<T, A>& p) {
-    const int64_t row_bytes = p.width * sizeof(Y), bytes = p.k * row_bytes;
-    const bool exceeds_cache = bytes > 2 * CACHE * p.threads;
-    // Along a long row, loads run ahead by themselves, unless half precision gives them more work.
-    if (row_bytes > LONG) return p.target || (exceeds_cache && sizeof(Y) == 2);
+    const int64_t bytes = p.k * p.width * sizeof(Y);
+    if (p.target && p.width * sizeof(Y) > LONG) return true;
+    if (bytes <= 2 * CACHE * p.threads) return false;
+    // Within the last cache, loads run ahead along a row, unless half precision gives them more work.
+    if (p.template has_long_rows<Y>()) return bytes >= LAST_CACHE || sizeof(Y) == 2;
     // So do those of many neighbours that have only a strip.
     if (p.width <= p.STRIP && p.indptr[p.k] > 12 * p.k) return false;
-    return exceeds_cache && (p.is_scattered() || bytes >= LAST_CACHE);
+    return bytes >= LAST_CACHE || p.is_scattered();
 }
 
 // Sum all rows from y, whose rows lie `pitch` apart.
