@@ -108,6 +108,8 @@ def test_the_speed_of_the_kernels_is_the_measured_one() -> None:
 def test_the_sample_of_the_kernels_has_the_ratios_of_the_page_on_speed() -> None:
     cases = pd.read_csv(ROOT / f"results/kernels/{OF_KERNELS[0]}/benchmark.csv")
     cases = cases.query("rows == 64 and params == 25_450 and dtype == 'float32' and who == 'torch'")
+    cases = cases[cases["variant"].isna() | (cases["variant"] == "teleport")]
+    cases = cases.query("graph in ('ring', '-')")
     (sample,) = (block for block in blocks("text") if "torch / ours" in block)
     shown = [line.split()[-1].removeprefix("~") for line in sample.splitlines()[2:]]
     assert sorted(shown) == sorted(cases["times_ours"].map("{:.2f}".format))
