@@ -42,8 +42,8 @@ CACHED = 16, 1000
 SAMPLE_SECONDS = 2e-3
 """Shorter calls are repeated until a sample takes this long."""
 WARMING_CALLS = 4
-"""The untimed calls before a short sample. The last cache of an AMD EPYC takes so many to adapt to
-an entrant, whose second call may still take three times as long."""
+"""The untimed calls before a short sample on a CPU. The last cache of an AMD EPYC takes so many to
+adapt to an entrant, whose second call may still take three times as long."""
 PROBE_CALLS = 20
 """The calls of a CUDA graph whose time tells how many a sample needs."""
 SCRATCH = "scratch"
@@ -217,7 +217,7 @@ class CallTimer:
             seconds(call, device)  # the first call of a kernel loads it
         once = seconds(call, device)
         self._is_short = once < 5 * SAMPLE_SECONDS
-        self._warming = 1 if brief else WARMING_CALLS
+        self._warming = 1 if brief or device.type == "cuda" else WARMING_CALLS
         if brief:
             self.repeat = 1
         elif not self._is_short:
