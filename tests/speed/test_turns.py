@@ -57,7 +57,7 @@ def test_on_cuda_the_rival_that_is_fastest_in_a_graph_is_chosen(load, monkeypatc
 def test_a_sample_on_cuda_is_sized_by_time(load, monkeypatch, kernel, least, calls):
     """A call returns its seconds on the device; launching it and waiting for it take 10 us."""
     bench = load("test_kernels")
-    monkeypatch.setattr(bench, "seconds", lambda call, _: call() + 1e-5)
+    monkeypatch.setattr(bench, "seconds", lambda call, *_: call() + 1e-5)
     monkeypatch.setattr(bench, "together", lambda call, _, n: (lambda: n * call(), True))
     timer = bench.CallTimer(lambda: kernel, torch.device("cuda"), brief=False, least=least)
     assert timer.repeat in calls
