@@ -21,6 +21,22 @@ inline const Vector* padded(const Vector* x, int64_t rows, int64_t width, int64_
     return copy;
 }
 
+// Prefetches a model's parameters and gradients in small portions. Among many models they lie in main
+// memory, which is idle while a convolution computes.
+struct Prefetch {
+    static constexpr int64_t LINE = 16, PORTION = 20 * LINE;  // floats; LeNet's tiles fetch all of LeNet
+
+    const float *row = nullptr, *grad = nullptr;
+    int64_t size = 0, done = 0;
+
+    void next() {
+        for (const int64_t end = std::min(size, done + PORTION); done < end; done += LINE) {
+            __builtin_prefetch(row + done, 0, 2);
+            __builtin_prefetch(grad + done, 0, 2);
+        }
+    }
+};
+
 // y[o][p] = bias[o] + sum over inputs i and kernel places of w[o, i, ky, kx] x[i][p + (ky, kx)].
 // Also the derivative by the input, which is a convolution with the kernel turned round: then the
 // strides of w swap roles and `turn` is -1. x has its rows padded; rows above and below are skipped.
@@ -67,15 +83,17 @@ struct Convolution {
     }
 
     // A tile has few places and many filters: each value is loaded once for all of these.
-    ONCE void run(const Vector* x, const float* w, const float* bias, Vector* y) const {
+    ONCE void run(const Vector* x, const float* w, const float* bias, Vector* y, Prefetch later = {}) const {
         constexpr int MANY = 4 * WIDE_TILE / TILE;
         float* const packed =
             (float*)scratch<struct Packed>(inputs * size * size * MANY * sizeof(float));
         in_tiles<MANY>(outputs, [&](int64_t o, auto many) {
             pack<many.value>(w + o * by_output, packed);
             in_tiles<TILE / 4>(out_width, [&](int64_t c, auto wide) {
-                for (int64_t r = 0; r < out_height; ++r)
+                for (int64_t r = 0; r < out_height; ++r) {
+                    later.next();
                     tile<many.value, wide.value>(x, packed, bias, y, o, r, c);
+                }
             });
         });
     }

@@ -48,6 +48,7 @@ struct Pass {
     bool more = false;               // add to what is in grad
     const float* lr = nullptr;       // write row - lr gradient instead of the gradient; or null
     int64_t length = 0;              // as in `Network`
+    int64_t cold = 0;                // floats of row and grad that no pass has brought into the cache
 
     Vector* at(int64_t offset) const {
         if (offset == NONE) return nullptr;

@@ -140,7 +140,8 @@ class Batch {
         for (int64_t s = 0, many; s < n; s += many) {
             many = std::min(net.slices_of_pass(), n - s);
             const Pass pass{x,    input + s * features, memory, many, masks, a.batch, span(s).sample,
-                            grad, s > 0,                s + many == n ? lr : nullptr, net.length};
+                            grad, s > 0,                s + many == n ? lr : nullptr, net.length,
+                            s > 0 ? 0 : a.rows.grad_stride};
             net.run_forward(pass);
             for (int64_t i = s, at = 0; i < s + many; ++i, at += outputs) {
                 const Vector* const target = targets + i * net.n_targets;

@@ -64,7 +64,8 @@ struct PooledConvolution {
             const Convolution some{l.channels, l.height, padded_width, n, height, width,
                                    l.size, l.padding, weights, l.size * l.size, 1};
             const float* const bias = l.bias == NONE ? nullptr : p.parameter(l.bias) + f;
-            some.run(x, p.parameter(l.weight) + f * weights, bias, between);
+            const Prefetch later{p.row, p.grad, slice == 0 && f == 0 ? p.cold : 0};
+            some.run(x, p.parameter(l.weight) + f * weights, bias, between, later);
             Vector* const y = p.at(l.y) + at;
             Words* const places = l.saved == NONE ? nullptr : (Words*)p.at(l.saved) + at;
             l.pooling == 2 ? pool<2>(n, between, y, places) : pool<3>(n, between, y, places);
