@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import pandas as pd
 import pytest
 
 from teleport_bench.cli import execute
@@ -55,6 +56,33 @@ def test_compare_prints_changes_and_equal_metrics(
     same = bench("compare", *[finished / "out" / "suite"] * 2)
     assert "first and second" in same.out
     assert "×" not in same.out.partition("What changed")[0]
+
+
+SWEEP = """
+title = "A sweep"
+method = [{ algorithm = "teleportation", label = "Ours" }]
+run = { nodes = 8, rounds = 5, problem = "quadratic" }
+table = [{ name = "gap", values = ["objective_gap"] }]
+"""
+
+
+@pytest.mark.parametrize(
+    "sweep", ["active = [2, 3, 4], lr = [0.1]", "active = [2], lr = [0.01, 0.02, 0.04]"]
+)
+def test_compare_has_a_row_for_each_swept_k_and_learning_rate(sweep, write, run, bench, tmp_path):
+    suite = write(f"{SWEEP}grid = {{ {sweep} }}")
+    assert run(suite, out=tmp_path / "old").code == 0
+    assert run(suite, "--set", "rounds=9", out=tmp_path / "new").code == 0
+    done = bench("compare", tmp_path / "old" / suite.stem, tmp_path / "new" / suite.stem)
+    (summary,) = (line for line in done.out.splitlines() if line.startswith("first and second"))
+    assert re.findall(r"\d+", summary) == ["0", "3", "0", "0"]  # equal, changed, and unmatched
+
+
+def test_the_table_of_learning_rates_names_a_swept_k(write, run, out):
+    tune = 'tune = { lr = [0.01, 0.1], seeds = [100], metric = "objective_gap" }'
+    suite = write(f"{SWEEP}grid = {{ active = [2, 4] }}\n{tune}")
+    assert run(suite).code == 0
+    assert pd.read_csv(out / suite.stem / "tables/step-sizes.csv")["active"].tolist() == [2, 4]
 
 
 def test_the_links_of_the_index_lead_to_pages_also_in_a_clone(

@@ -36,6 +36,7 @@ from teleport_bench.report.results import (
     grouped,
     name_limits,
     other_tuned_keys,
+    swept_apart,
 )
 from teleport_bench.report.statistics import UNKNOWN, Result, compare, summarise
 from teleport_bench.report.table import Cell, Table, Titled, equation, label_of, percent
@@ -321,7 +322,10 @@ def _cell_columns(results: Results) -> Iterator[tuple[PlannedRun, dict[str, Cell
     """Yield one run of each search, with the table columns for its method and settings."""
     runs = list({run.search_key: run for run in results.suite.planned()}.values())
     columns = setting_columns(results.distinct_settings, [run.settings for run in runs])
+    has_swept_k = any("active" in swept_apart(run) for run in runs)
     for run, of_run in zip(runs, columns, strict=True):
+        if has_swept_k:
+            of_run["active"] = show(run.spec.active) if run.role_of("active") >= Role.FIXED else ""
         seed = {} if run.tuned_for is None else {"seed": run.tuned_for}
         yield run, {"method": run.label, "nodes": run.spec.nodes, **of_run, **seed}
 
@@ -605,7 +609,7 @@ def _compared_metrics(results: Results) -> list[str]:
 
 def _runs_by_cell(results: Results) -> dict[str, list[ReportedRun]]:
     """Return the runs of each configuration, by the configuration's name."""
-    cells = grouped(results.runs, lambda run: run.cell).values()
+    cells = grouped(results.runs, lambda run: run.seed_group).values()
     return {results.name_of(runs[0]): runs for runs in cells}
 
 
