@@ -279,8 +279,9 @@ def styles_of(results: Results, look: StyleSpec | None = None) -> dict[str, Styl
         style = next(s for s in alternatives(preferred) if (s.colour, s.dashes) not in used_lines)
 
         # Take the marker that this colour has used least, starting at the preferred one.
-        start = MARKERS.index(style.marker)
-        marker = min(MARKERS[start:] + MARKERS[:start], key=lambda m: marker_uses[style.colour, m])
+        start = MARKERS.index(style.marker) if style.marker in MARKERS else 0
+        markers = (style.marker, *MARKERS[start:], *MARKERS[:start])
+        marker = min(markers, key=lambda m: marker_uses[style.colour, m])
         styles[label] = style._replace(marker=marker)
         used_lines.add((style.colour, style.dashes))
         marker_uses[style.colour, marker] += 1

@@ -92,6 +92,18 @@ def test_every_registered_method_and_graph_has_its_own_style():
     assert {colour for colour, _ in looks} <= set(PALETTE)
 
 
+@pytest.mark.parametrize("algorithm", ["teleportation", "sampled_allreduce"])
+@pytest.mark.parametrize("k", [2**i for i in range(8)])
+def test_a_method_gets_the_marker_of_its_k(algorithm, k, hand):
+    def edit(source):
+        source["method"] = [{"algorithm": algorithm, "active": k}]
+        source["grid"] = {"nodes": [128], "seed": [0]}
+        source["table"] = []
+
+    (style,) = styles_of(Results.of(*hand(edit=edit))).values()
+    assert style.marker == style_of(algorithm, k, "ring").marker
+
+
 def test_dashes_appear_twice_in_a_legend():
     handle = 3.4 * 8.7 / 1.4  # its length over the width of a line
     assert max(map(sum, DASHES.values())) <= handle / 2
