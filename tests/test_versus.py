@@ -242,6 +242,38 @@ def test_the_lead_after_equal_bytes_follows_from_the_raw_records(algorithm):
     assert has_row(PAGE, paired_lead(final_accuracies(own), final_accuracies(rival), digits=2))
 
 
+ACTIVE = {
+    "TELEPORTATION, ring": "ring",
+    "TELEPORTATION, exponential": "exponential",
+    "Sampled all-reduce": "complete",
+}
+
+
+@pytest.mark.parametrize(("method", "graph"), ACTIVE.items())
+def test_the_accuracy_of_each_k_and_the_chosen_k_follow_from_the_raw_records(method, graph):
+    runs = raw_records("active").sort_values(["spec.lr", "spec.seed"])
+    cells, scores = {}, {}
+    for k, of_k in runs[runs["spec.topology.name"] == graph].groupby("spec.active"):
+        trials, reported = of_k[of_k["spec.seed"] == 100], of_k[of_k["spec.seed"] < 100]
+        best = best_learning_rate(trials)
+        assert trials["spec.lr"].min() < best < trials["spec.lr"].max()
+        assert reported["spec.lr"].tolist() == [best] * 5
+        accuracy = final_accuracies(reported)
+        cells[k] = f"{accuracy.mean():.1f} ± {accuracy.std(ddof=1):.1f}"
+        scores[k] = trials[trials["spec.lr"] == best]["curves.validation_accuracy_rows"].item()[-1]
+    assert [*cells] == [4, 8, 16, 32, 64, 128]
+    assert has_row(PAGE, method, *cells.values())
+    chosen = table("active", "chosen").set_index("method")["active"]
+    assert chosen[f"{method}, tuned k"] == max(scores, key=scores.get) == 128
+
+
+@pytest.mark.parametrize("graph", ["ring", "exponential"])
+def test_the_findings_have_the_gain_from_32_to_128_active_nodes(graph):
+    runs = raw_records("active").query(f"`spec.topology.name` == '{graph}' and `spec.seed` < 100")
+    few, many = (final_accuracies(runs[runs["spec.active"] == k]).mean() for k in (32, 128))
+    assert_quoted(FINDINGS, f"{many - few:.1f} points")
+
+
 ABLATIONS = {
     "D-SGD": ("dsgd", False, "dirichlet"),
     "D-SGD, gossiped momentum": ("dsgd", True, "dirichlet"),

@@ -8,7 +8,7 @@ from pathlib import Path
 from teleport_bench.core import shell
 
 SHIPPED = (
-    "versus/trained",
+    *("versus/active", "versus/trained"),
     *("paper/fig2", "paper/fig2_other_settings", "paper/fig3_cifar10", "paper/fig3_fashion_mnist"),
     *("paper/fig4", "paper/fig4_equal_time", "paper/table1", "paper/table2"),
 )
