@@ -224,6 +224,19 @@ def alternatives(style: Style, *, colours: bool = False) -> Iterator[Style]:
             yield style._replace(colour=colour, dashes=dashes)
 
 
+def markers_from(marker: str) -> tuple[str, ...]:
+    """List a marker, and then those to use if it is taken.
+
+    Args:
+        marker: The preferred marker, which need not be one of `MARKERS`.
+
+    Returns:
+        Distinct markers, in order of preference.
+    """
+    start = MARKERS.index(marker) if marker in MARKERS else 0
+    return tuple(dict.fromkeys((marker, *MARKERS[start:], *MARKERS[:start])))
+
+
 def _hash(name: str) -> int:
     return hashlib.blake2b(name.encode(), digest_size=4).digest()[0]
 
@@ -279,9 +292,7 @@ def styles_of(results: Results, look: StyleSpec | None = None) -> dict[str, Styl
         style = next(s for s in alternatives(preferred) if (s.colour, s.dashes) not in used_lines)
 
         # Take the marker that this colour has used least, starting at the preferred one.
-        start = MARKERS.index(style.marker) if style.marker in MARKERS else 0
-        markers = (style.marker, *MARKERS[start:], *MARKERS[:start])
-        marker = min(markers, key=lambda m: marker_uses[style.colour, m])
+        marker = min(markers_from(style.marker), key=lambda m: marker_uses[style.colour, m])
         styles[label] = style._replace(marker=marker)
         used_lines.add((style.colour, style.dashes))
         marker_uses[style.colour, marker] += 1

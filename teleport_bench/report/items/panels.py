@@ -26,6 +26,7 @@ from teleport_bench.report.style import (
     Style,
     alternatives,
     apply_overrides,
+    markers_from,
     style_of,
     styles_of,
 )
@@ -161,11 +162,9 @@ def lines_of(view: Results, spec: FigureSpec) -> dict[str, tuple[Style, list[str
 def _styles_of_variants(style: Style, runs: Sequence[ReportedRun]) -> Iterator[Style]:
     """Yield a style for each line of a method: its colour, with other dashes and markers."""
     graphs = [run.spec.topology["name"] for run in runs]
-    first_marker = MARKERS.index(style.marker) if style.marker in MARKERS else 0
     taken: set[tuple[float, ...]] = set()
-    for index, graph in enumerate(graphs):
+    for graph, marker in zip(graphs, itertools.cycle(markers_from(style.marker))):
         dashes = DASHES.get(graph, style.dashes) if len(set(graphs)) > 1 else style.dashes
         own = next(s for s in alternatives(style._replace(dashes=dashes)) if s.dashes not in taken)
         taken.add(own.dashes)
-        marker = MARKERS[(first_marker + index) % len(MARKERS)] if index else style.marker
         yield own._replace(marker=marker)
