@@ -11,8 +11,9 @@ from teleport_bench.core.strict_model import Loc
 from teleport_bench.core.waiting import with_progress
 from teleport_bench.data import load
 from teleport_bench.problems.learning import Learning
-from teleport_bench.spec.checks import changes_of_messages, check_declared_values, check_signatures
+from teleport_bench.spec.checks import check_declared_values, check_signatures
 from teleport_bench.spec.components import problem_of
+from teleport_bench.spec.declarations import declarations_key
 from teleport_bench.spec.run import (
     RunSpec,
     check_attack,
@@ -91,8 +92,7 @@ class _Preflight:
         graph = ("graph", spec.algorithm, spec.topology, spec.nodes, spec.active)
         passes(graph, lambda: check_graph(spec), ("algorithm",), ("topology",), NODES, ("active",))
         if not faulty:
-            faults = spec.away, spec.message_losses, *changes_of_messages(spec)
-            passes((*graph, *faults), lambda: check_conditions(spec))
+            passes(("conditions", declarations_key(spec)), lambda: check_conditions(spec))
         problem = problem_of(spec)
         attack = ("attack", spec.problem, spec.byzantine)
         shards = ("shards", spec.problem, spec.precision, spec.nodes)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 
 from teleport_bench.algorithms import Algorithm
 from teleport_bench.core.errors import UserError
@@ -41,6 +41,19 @@ def check_declarations(
     for attribute, condition in _conditions_of_gossip(spec, method):
         if not _declares(method, attribute) and (kept := _remembered(examine())):
             raise _undeclared(f"{subject} keeps {kept}, but", attribute, condition)
+
+
+def declarations_key(spec: Settings) -> Hashable:
+    """Name the settings that `check_declarations` reads, so that a suite checks them only once.
+
+    Args:
+        spec: The settings of a run.
+
+    Returns:
+        A key that is equal for runs that need the same declarations.
+    """
+    graphs = spec.topology, spec.nodes, spec.active
+    return spec.algorithm, *graphs, spec.away, spec.message_losses, *changes_of_messages(spec)
 
 
 def _conditions_of_gossip(spec: Settings, method: Algorithm) -> Iterator[tuple[str, str]]:

@@ -347,6 +347,7 @@ UNUSUAL_GOSSIP = [
     ({"message_loss": 0.2}, "supports_message_faults", True),
     ({"noise": 0.1}, "supports_message_faults", True),
     ({"topology": "one_peer_exponential"}, "needs_static_graph", False),
+    ({"topology": "random_digraph"}, "needs_doubly_stochastic", False),
 ]
 
 
