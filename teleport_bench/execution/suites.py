@@ -12,7 +12,13 @@ import torch
 
 from teleport_bench.analysis.other_suites import published_to_borrow, records_to_borrow
 from teleport_bench.analysis.outdated import ExecutionOf, note_changed_data, outdated_records
-from teleport_bench.analysis.tune import remember_choices, tuned_runs, tuning_runs, tuning_stages
+from teleport_bench.analysis.tune import (
+    choose,
+    remember_choices,
+    tuned_runs,
+    tuning_runs,
+    tuning_stages,
+)
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.registry import refresh_versions, replaced
@@ -101,14 +107,14 @@ def run_suite(
     sweep = _Sweep(suite, store, executor, meter, setup, Records() if rerun else records, rerun)
     trials: list[PlannedRun] = []
     has_long_stages = bool(suite.spec.tune and suite.spec.tune.trials)
-    planned = [] if tuning_only else [run.spec for run in suite.planned()]
     for runs, n_later in sweep.stages(suite.exhaustive if exhaustive else None):
         trials += runs
         tuning = sweep.pending_of(runs, "tuning")
         # The bar counts placeholders for the runs that are not known yet: the reported ones, and
         # later stages of trials, which are about as long as this one. `extend` adds few runs.
         n_stages = 1 + n_later * has_long_stages
-        meter.start([*sweep.left(tuning) * n_stages, *planned] if tuning else [])
+        reported_later = sweep.missing_reported() if tuning and not tuning_only else []
+        meter.start([*sweep.left(tuning) * n_stages, *reported_later])
         sweep.execute("tuning", tuning)
     reported = tuned_runs(suite, sweep.records)
     remember_choices(suite, sweep.records)
@@ -366,6 +372,15 @@ class _Sweep:
     def left(self, pending: Sequence[Unit]) -> list[RunSpec]:
         """Return the runs in these fleets that still have to be executed."""
         return [spec for unit in pending for spec in unit.specs if spec.id not in unit.done]
+
+    def missing_reported(self) -> list[RunSpec]:
+        """Return the reported runs that have no result, with placeholders where tuning goes on."""
+        choices = choose(self.suite, self.records)
+        planned = self.suite.planned()
+        undecided = [run for run in planned if run.tuned and run.search_key not in choices]
+        decided = tuned_runs(self.suite, self.records)
+        missing = {run.id: run for run in decided if not self.records.has_result(run.id)}
+        return [run.spec for run in (*missing.values(), *undecided)]
 
     def run(self, phase: Phase, units: Sequence[Unit]) -> None:
         """Count these fleets in the progress, and execute them."""

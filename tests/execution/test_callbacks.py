@@ -150,6 +150,24 @@ def test_progress_on_a_terminal_counts_later_runs_and_hides_unknown_times(
         assert shares[-1] == 1
 
 
+def test_progress_of_an_enlarged_suite_only_counts_its_new_runs(monkeypatch, tmp_path):
+    def suite(nodes):
+        source = {
+            "title": "Enlarged",
+            "run": {"problem": "quadratic", "rounds": 10},
+            "grid": {"nodes": nodes, "seed": [0, 1, 2]},
+            "tune": {"lr": [0.01, 0.1], "seeds": [100], "metric": "objective_gap"},
+            "method": [{"algorithm": "dsgd"}],
+        }
+        return tb.Suite.from_source("enlarged", source)
+
+    counted = []
+    monkeypatch.setattr(Meter, "start", lambda _, runs: counted.append([run.nodes for run in runs]))
+    tb.run_suite(suite([8]), out=tmp_path)
+    tb.run_suite(suite([8, 4]), out=tmp_path)
+    assert counted == [[8] * 5, [8] * 3, [4] * 5, [4] * 3]  # two trials, then three seeds
+
+
 def test_progress_only_shows_a_recent_metric(monkeypatch):
     meter, shown = Meter(show=False), []
     monkeypatch.setattr(meter, "moved", lambda _, text: shown.append("accuracy" in text))
