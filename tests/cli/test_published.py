@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from teleport_bench.report.table import Table
 from teleport_bench.suite import catalog, published, sources
 
 ROOT = Path(__file__).parents[2]
@@ -39,6 +40,13 @@ def test_the_lists_name_the_committed_suites():
     paths = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
     names = {Path(path).parent.relative_to("results").as_posix() for path in paths.split()}
     assert {*published.SHIPPED, *published.ONLY_IN_REPOSITORY} == names
+
+
+@pytest.mark.usefixtures("installed")
+def test_only_the_author_of_a_table_is_asked_to_change_it(bench, monkeypatch):
+    monkeypatch.setattr(Table, "misfit", lambda *_: "Show fewer columns.")
+    assert "Show fewer columns." not in bench("report", NAME).err
+    assert "Show fewer columns." in bench("run", NAME, "--device", "cpu").err
 
 
 @pytest.mark.usefixtures("installed")
