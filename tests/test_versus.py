@@ -192,7 +192,7 @@ def test_the_leads_over_the_best_dsgd_follow_from_the_raw_records(k):
     name = f"difference, TELEPORTATION (k={k or 'n'}) against D-SGD*"
     rows = table("trained", "equal-rounds").query(f"method == '{name}'")
     lows = rows.set_index(["problem.data", "topology"]).filter(like="_low").stack().dropna()
-    assert len(lows) == (28 if k else 16)
+    assert len(lows) == (32 if k else 17)
     for (data, graph, column), low in lows.items():
         n = int(column.partition("nodes")[2].removesuffix("_low"))
         where = data.split()[0], graph.split()[0], n
@@ -231,6 +231,25 @@ def test_the_findings_have_the_leads_over_the_best_dsgd_on_256_nodes():
     numbers = f"{ring:.0f} points ahead", f"{-base:.0f} behind", f"{-exponential:.0f} behind"
     assert_quoted(FINDINGS, *numbers)
     assert max(abs(lead(graph, 256)) for graph in ("base", "exponential")) < 1
+
+
+@pytest.mark.parametrize("data", ["mnist", "fashion_mnist"])
+def test_the_readme_s_sentence_on_the_easier_data_sets_follows_from_the_raw_records(data):
+    def lead(graph):
+        both = tuned(data, graph, 256, "teleportation", 16)[1], best_dsgd(data, graph, 256)
+        return np.subtract(*map(final_accuracies, both))
+
+    assert lead("one_peer_ring").min() > 0
+    assert max(abs(lead(graph).mean()) for graph in ("exponential", "base")) < 0.5
+    assert_quoted(README, "within half a point")
+
+
+@pytest.mark.parametrize("data", ROUNDS)
+@pytest.mark.parametrize("n", [64, 256])
+def test_the_sampled_all_reduce_is_level_with_16_active_nodes_or_ahead(data, n):
+    sampled = final_accuracies(tuned(data, "complete", n, "sampled_allreduce", 16)[1]).mean()
+    for graph in ("ring", "one_peer_ring", "exponential", "base"):
+        assert sampled >= final_accuracies(tuned(data, graph, n, "teleportation", 16)[1]).mean()
 
 
 @pytest.mark.parametrize("algorithm", ["dsgd", "dsgd_compressed"])
