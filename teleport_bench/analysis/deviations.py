@@ -37,6 +37,9 @@ can be far below the largest of the curve, as when a schedule lets the models se
 LEAST_SEEDS = 5
 """With fewer seeds, the standard deviation is too uncertain for that."""
 
+SAME_ROUNDS = 50
+"""A run that is identical for so many rounds has shown that it rounds as its record did."""
+
 OF_SUMS = 1e-12
 """The deviation that remains with equal code: metrics are summed in float64, in an order that
 depends on the other runs of the fleet."""
@@ -202,10 +205,19 @@ class Comparison:
             if d.round == last and d.name not in AXES and d.size > ROUNDING
         )
 
+    @functools.cached_property
+    def begins_identically(self) -> bool:
+        """Whether it is identical for `SAME_ROUNDS`, in a precision whose rounding would show."""
+        differing = min((d.round for d in self.deviations if d.size > OF_SUMS), default=math.inf)
+        is_same = any(SAME_ROUNDS <= d.round < differing for d in self.deviations)
+        return is_same and self.stored.spec.get("precision") != "float64"
+
     @property
     def cannot_be_rounding(self) -> bool:
         """Whether no sensitivity of the run would excuse its deviations, if it has any."""
         if self.must_be_identical or math.isinf(self.excess):
+            return True
+        if self.begins_identically and self.excess > 1:  # it had no rounding errors to amplify
             return True
         return self.in_spreads > OF_SPREAD or self.ends_far_from_seeds
 

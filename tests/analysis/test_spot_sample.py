@@ -57,7 +57,7 @@ def test_a_run_settles_where_all_seeds_do(make_record, final, verdict):
         return make_record(SPEC).model_copy(update={"curves": curves})
 
     seeds = [record(0.1 * i, 1e-6 * i) for i in range(1, 6)]
-    comparison = Comparison(seeds[0], record(0.1, final), record(0.2, final), seeds)
+    comparison = Comparison(seeds[0], record(0.1001, final), record(0.2, final), seeds)
     assert comparison.verdict == verdict
 
 

@@ -10,6 +10,7 @@ import pytest
 
 import teleport_bench as tb
 from teleport_bench import native
+from teleport_bench.analysis.deviations import Comparison
 from teleport_bench.analysis.spot_sample import Stretch
 from teleport_bench.execution import repeats
 from teleport_bench.execution.work_units import Setup
@@ -66,6 +67,25 @@ def test_a_run_that_amplifies_rounding_is_recognised_by_a_nudge():
         assert dataclasses.replace(comparison, nudged=None).verdict == "different"
         verdicts[lr] = comparison.verdict
     assert verdicts == {30.0: "rounding", 0.1: "different"}
+
+
+@pytest.mark.parametrize(
+    ("precision", "first_change", "verdict"),
+    [("ieee", 100, "different"), ("ieee", 50, "rounding"), ("float64", 100, "rounding")],
+)
+def test_a_run_that_began_identically_has_no_rounding_to_amplify(precision, first_change, verdict):
+    settings = {"nodes": 4, "problem": "quadratic", "lr": 0.01, "rounds": 150, "eval_every": 50}
+    record = tb.run(tb.RunSpec(algorithm="dsgd", precision=precision, **settings), "cpu")
+
+    def moved(factor):
+        pairs = zip(record.curves["rounds"], record.curves["consensus"], strict=True)
+        curve = [value * factor if t >= first_change else value for t, value in pairs]
+        return record.model_copy(update={"curves": record.curves | {"consensus": curve}}, deep=True)
+
+    again, nudged, within_bound = moved(1.2), moved(1.4), moved(1.001)
+    record.made.code["sources"] = "other"
+    assert Comparison(record, again, nudged).verdict == verdict
+    assert Comparison(record, within_bound).verdict == "rounding"
 
 
 @pytest.mark.skipif(not native.available(), reason="takes ten times as long in torch")
