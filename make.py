@@ -23,7 +23,7 @@ ROOT = Path(__file__).resolve().parent
 VENV = ROOT / ".venv"
 PYTHON = VENV / ("Scripts/python.exe" if os.name == "nt" else "bin/python")
 
-OLDEST_PYTHON = (3, 11)
+OLDEST_PYTHON = (3, 15)
 
 NO_SOLUTION = ("ResolutionImpossible", "No matching distribution")
 """What pip says if no versions fit, but also if it cannot reach its index."""
@@ -57,11 +57,11 @@ def why_no_torch(target: str, libc: tuple[str, str], macos: str) -> str | None:
     if target.startswith("macosx"):
         if target.endswith("x86_64"):
             return (
-                "PyTorch 2.10 and newer does not exist for Macs with Intel processors. On Apple "
+                "PyTorch 2.15 and newer does not exist for Macs with Intel processors. On Apple "
                 "silicon, use a Python for arm64; otherwise use Linux in a container."
             )
-        if macos.startswith("11."):
-            return "The dependencies do not exist for macOS 11: update to macOS 12 or newer."
+        if macos.startswith(("11.", "12.", "13.")):
+            return f"PyTorch does not exist for macOS {macos}: update to macOS 14 or newer."
     elif target.startswith("win") and target != "win-amd64":
         return f"PyPI has no PyTorch for {target}: use a Python for x86-64, or Linux in WSL."
     elif target.startswith("linux"):
@@ -77,8 +77,8 @@ def check_machine() -> None:
     """Exit with the reason if this Python cannot have the dependencies."""
     if sys.version_info < OLDEST_PYTHON:
         sys.exit(
-            f"Python 3.11 or newer is needed, got {platform.python_version()}: start this with a "
-            "newer one, such as `python3.13 make.py bench` or `make PYTHON=python3.13 bench`"
+            f"Python 3.15 or newer is needed, got {platform.python_version()}: start this with a "
+            "newer one, such as `python3.15 make.py bench` or `make PYTHON=python3.15 bench`"
         )
     target = sysconfig.get_platform()
     if target.startswith("macosx"):  # which may be "universal2"

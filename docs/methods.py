@@ -144,7 +144,7 @@ def accepts(method: Entry[Any], settings: Settings) -> bool:
     """Tell whether the checks of a run allow these settings for a method."""
     try:
         example_run(method, settings).check()
-    except (ValidationError, UserError):
+    except ValidationError, UserError:
         return False
     return True
 

@@ -17,6 +17,9 @@ from typing import Any
 KERNELS = Path(__file__).resolve().parent
 """The project of the kernels. The folder above has the project of both packages."""
 
+BUNDLED_PATH = "teleport_bench.pth"
+"""The file that makes the kernels inside a wheel of teleport-bench importable."""
+
 COMPILED_APART = "TELEPORT_KERNELS_COMPILED_APART"
 """The variable by which make.py tells an editable install that it compiles at the same time."""
 
@@ -62,6 +65,9 @@ else:
                     compile_in(Path(self.root))
             except (OSError, subprocess.CalledProcessError) as error:
                 self.app.display_warning(failure(error))
+            # A checkout lacks the folder that this file names, and Python would complain of it.
+            if version != "editable" and Path(self.root) != KERNELS:
+                build_data["force_include"][str(KERNELS / BUNDLED_PATH)] = BUNDLED_PATH
             # also after a failure: the wheel has its reason, and may have some of the libraries
             system = sysconfig.get_platform().replace("-", "_").replace(".", "_")
             build_data |= {"pure_python": False, "tag": f"py3-none-{system}"}

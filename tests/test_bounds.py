@@ -140,7 +140,7 @@ def tried(**settings: Any) -> RunSpec | None:
         period = run.graphs_after_faults.period
         assert period is None or period >= 1
         assert 0 <= run.schedule(3) <= 1
-    except (ValidationError, UserError):
+    except ValidationError, UserError:
         return None
     return spec
 
@@ -190,7 +190,7 @@ def test_conditions_targets_and_networks_accept_any_number_or_refuse_it() -> Non
         ):
             try:
                 Network.model_validate(network)
-            except (ValidationError, UserError):
+            except ValidationError, UserError:
                 continue
 
 

@@ -9,24 +9,23 @@ concurrency: { group: "ci-${{ github.event_name }}-${{ github.ref }}", cancel-in
 
 jobs:
   test:
-    name: ${{ matrix.system }}, Python ${{ matrix.python }}, torch ${{ matrix.torch }}
+    name: ${{ matrix.system }}, torch ${{ matrix.torch }}
     runs-on: ${{ matrix.system }}
     timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
         system: [ubuntu-latest]
-        python: ["3.11", "3.12", "3.13"]
         torch: [pinned]
         include: # each differs from the jobs above in one of their keys, so it is added to them
-          - { system: ubuntu-latest, python: "3.11", torch: "2.10.0" } # the oldest that is allowed
-          - { system: ubuntu-24.04-arm, python: "3.13", torch: pinned }
-          - { system: macos-latest, python: "3.13", torch: pinned }
-          - { system: windows-latest, python: "3.13", torch: pinned }
+          - { system: ubuntu-latest, torch: "2.15.0" } # the oldest that is allowed
+          - { system: ubuntu-24.04-arm, torch: pinned }
+          - { system: macos-latest, torch: pinned }
+          - { system: windows-latest, torch: pinned }
     steps:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v7
-        with: { python-version: "${{ matrix.python }}" }
+        with: { python-version-file: .python-version }
       - uses: astral-sh/setup-uv@v9.0.0
       - if: matrix.torch != 'pinned'
         run: sed -i "s/^torch==.*/torch==${{ matrix.torch }}/" constraints.txt
@@ -47,7 +46,7 @@ jobs:
     steps:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v7
-        with: { python-version: "3.12" }
+        with: { python-version-file: .python-version }
       - uses: astral-sh/setup-uv@v9.0.0
       - run: python make.py --pinned extended
 
@@ -58,7 +57,7 @@ jobs:
     steps:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v7
-        with: { python-version: "3.12" }
+        with: { python-version-file: .python-version }
       - uses: astral-sh/setup-uv@v9.0.0
       - run: |
           sudo apt-get update
@@ -74,7 +73,7 @@ jobs:
     steps:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v7
-        with: { python-version: "3.12" }
+        with: { python-version-file: .python-version }
       - uses: astral-sh/setup-uv@v9.0.0
       - run: python make.py --pinned slow
 
@@ -85,7 +84,7 @@ jobs:
     steps:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v7
-        with: { python-version: "3.11" }
+        with: { python-version-file: .python-version }
       - uses: astral-sh/setup-uv@v9.0.0
       - run: |
           uv venv --seed
@@ -102,7 +101,7 @@ jobs:
     steps:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v7
-        with: { python-version: "3.13" }
+        with: { python-version-file: .python-version }
       - uses: astral-sh/setup-uv@v9.0.0
       # torch as pip installs it on Linux: the build for CUDA, which decides the version of Triton
       - run: |
@@ -120,7 +119,7 @@ jobs:
     steps:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v7
-        with: { python-version: "3.12" }
+        with: { python-version-file: .python-version }
       - uses: astral-sh/setup-uv@v9.0.0
       - run: make dist docs report-check
       - run: python tests/release.py dist

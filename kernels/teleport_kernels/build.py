@@ -265,7 +265,7 @@ def _levels_here() -> tuple[str, ...]:
     try:
         command = [*_compiler(), "-march=native", "-dM", "-E", "-x", "c++", "-"]
         macros = subprocess.run(command, input=b"", capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return _levels()
     is_wide = all(b"__AVX512%s__" % part in macros for part in (b"VL", b"BW", b"DQ"))
     # With AVX-512, small batches take the layers for AVX2.

@@ -85,7 +85,7 @@ def repeat(
                 break
         else:
             return None
-    except (KeyError, AttributeError, RuntimeError, TypeError):  # or there is no proper tensor
+    except KeyError, AttributeError, RuntimeError, TypeError:  # or there is no proper tensor
         return None
     x, out, grad, momentum, lr, _, _ = call
     if addresses[LR]:
@@ -142,7 +142,7 @@ def remember(
         tensors.pop(TARGET, None)
     try:
         guard = _guard(*tensors.values())
-    except (TypeError, AttributeError):  # the private class has changed
+    except TypeError, AttributeError:  # the private class has changed
         return
     spans = {place: _span(tensor) for place, tensor in tensors.items()}
     written = {X if out is x else OUT, MOMENTUM} & tensors.keys()

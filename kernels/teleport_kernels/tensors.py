@@ -234,7 +234,7 @@ def as_tensor(name: str, value: object) -> Tensor:
         raise ValueError(f"{name} must have all its entries, got a masked array: use .filled(0)")
     try:
         array = np.asarray(value)
-    except (TypeError, ValueError, RuntimeError):  # rows of different lengths
+    except TypeError, ValueError, RuntimeError:  # rows of different lengths
         array = np.asarray(None)
     kind = array.dtype.kind
     if kind not in "biufc" or hasattr(value, "adjacency"):  # NumPy makes a graph a list of nodes

@@ -245,7 +245,7 @@ def commit() -> str:
     command = ["git", "describe", "--always", "--dirty"]
     try:
         return subprocess.check_output(command, cwd=ROOT, text=True, stderr=subprocess.PIPE).strip()
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "an unknown commit"
 
 

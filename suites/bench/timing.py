@@ -8,10 +8,7 @@ from __future__ import annotations
 import statistics
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar
-
-Name = TypeVar("Name")
-Sample = TypeVar("Sample")
+from typing import Any, NamedTuple
 
 Timer = Callable[[], float]
 """Takes one sample, and returns the seconds of one call or one round."""
@@ -25,7 +22,9 @@ class Turns(NamedTuple):
     seconds: float = 0.0
 
 
-def in_turns(timers: Mapping[Name, Callable[[], Sample]], turns: Turns) -> dict[Name, list[Sample]]:
+def in_turns[Name, Sample](
+    timers: Mapping[Name, Callable[[], Sample]], turns: Turns
+) -> dict[Name, list[Sample]]:
     """Call one timer after the other, again and again, and return the samples of each."""
     samples: dict[Name, list[Sample]] = {name: [] for name in timers}
     deadline = time.monotonic() + turns.seconds
@@ -37,7 +36,7 @@ def in_turns(timers: Mapping[Name, Callable[[], Sample]], turns: Turns) -> dict[
     return samples
 
 
-def fastest(timers: Mapping[Name, Timer], turns: int = 3) -> tuple[Name, dict[Name, float]]:
+def fastest[Name](timers: Mapping[Name, Timer], turns: int = 3) -> tuple[Name, dict[Name, float]]:
     """Return the fastest program, and the best time of each. Only close ones get further turns."""
     times = {name: timer() for name, timer in timers.items()}
     close = {name: timers[name] for name in times if times[name] < 2 * min(times.values())}
@@ -68,7 +67,7 @@ class Ratio(NamedTuple):
         return f"{self.median:{form}} ({self.low:{form}} to {self.high:{form}})"
 
 
-def timed(
+def timed[Sample](
     call: Callable[[], Sample], clock: Callable[[], float] = time.process_time
 ) -> tuple[float, Sample]:
     """Return the seconds of a call, by default of the CPU in all threads, and its result."""

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import inspect
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor
 
 from teleport_bench.algorithms.base import Algorithm, Round, State
-
-T = TypeVar("T")
 
 PARTS_OF_STEP = ("start", "start_apart", "step", "descend")
 """The methods of an algorithm that create and use the buffer."""
@@ -31,7 +29,7 @@ class _IfBuffered:
         return self._value if buffered else self._otherwise
 
 
-def if_buffered(value: T, *, otherwise: T) -> T:
+def if_buffered[T](value: T, *, otherwise: T) -> T:
     """Declare an attribute that only has this value in subclasses that keep the buffer."""
     return cast(T, _IfBuffered(value, otherwise))
 

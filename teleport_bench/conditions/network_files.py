@@ -109,7 +109,7 @@ def listed_facts(settings: Mapping[str, Any]) -> dict[str, FileFacts]:
     try:
         listed = map(FileFacts.model_validate, settings.get(FILES, ()))
         return {facts.digest: facts for facts in listed}
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise UserError(
             f'{FILES} is no setting: name a file as in compute = "machines.csv"'
         ) from None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from pydantic import AfterValidator
 
@@ -10,10 +10,8 @@ from teleport_bench.core.errors import UserError, suggest_name
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.core.registry import PROBLEMS
 
-T = TypeVar("T")
 
-
-def distinct(values: list[T]) -> list[T]:
+def distinct[T](values: list[T]) -> list[T]:
     """Return a list unchanged, or raise `UserError` if it has duplicates."""
     if len(set(values)) < len(values):
         raise UserError(f"expected each value once, got {values}")

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from typing import Generic, TypeVar
 
 from teleport_bench.core.registry import component_cache
 
-T = TypeVar("T")
 
-
-class Memo(Generic[T]):
+class Memo[T]:
     """Keeps the latest `maxsize` answers, until a component is replaced."""
 
     def __init__(self, maxsize: int) -> None:

@@ -6,9 +6,6 @@ import contextlib
 import sys
 from collections.abc import Iterable, Iterator
 from contextvars import ContextVar
-from typing import TypeVar
-
-T = TypeVar("T")
 
 BAR = "{desc} {percentage:3.0f}%|{bar}| {elapsed}{postfix}"
 """The format of a progress bar, which fills the rest of the line."""
@@ -29,7 +26,7 @@ def showing_progress() -> Iterator[None]:
         _is_shown.reset(token)
 
 
-def with_progress(task: str, items: Iterable[T], total: int | None = None) -> Iterable[T]:
+def with_progress[T](task: str, items: Iterable[T], total: int | None = None) -> Iterable[T]:
     """Return the items for a loop, with a bar that is removed at its end."""
     if not _is_shown.get():
         return items

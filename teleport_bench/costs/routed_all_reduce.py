@@ -23,7 +23,7 @@ Messages = tuple[Ints, Ints, NDArray[Any]]
 def routed_forms(reduce: AllReduce, routes: Routes) -> Iterator[Steps]:
     """Yield the steps of each way to make an all-reduce, in which a message passes one link."""
     for roots in zip(*(routes.central_nodes(group.nodes) for group in reduce.parts), strict=True):
-        trees = map(functools.partial(_tree_levels, routes), reduce.parts, roots)
+        trees = map(functools.partial(_tree_levels, routes), reduce.parts, roots, strict=True)
         yield [(_joined(filter(None, level), reduce), 1) for level in itertools.zip_longest(*trees)]
     yield _ring_steps(reduce, routes, passes_on=False)
     if reduce.compressed:

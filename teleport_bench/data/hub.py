@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from pathlib import Path, PurePosixPath
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import numpy as np
 from pydantic import Field, NonNegativeInt, PositiveInt
@@ -57,7 +57,6 @@ Id = Annotated[str, Field(pattern=rf"^{NAME}(/{NAME})?$")]
 Shrink = Annotated[Literal[1, 2, 4], Absent(1)]
 """A factor by which images become smaller. At 1 it is no part of a run's id."""
 
-T = TypeVar("T")
 
 HUB_TIMEOUT = 10.0  # seconds to wait for the hub's first answer
 MAX_PATTERNS = 1000  # limit on the files that are fetched by name; otherwise by their folders
@@ -306,7 +305,7 @@ def _read_with_names(source: Source) -> tuple[tuple[Splits, tuple[str, ...]], di
     return of_first_copy(source, read_copy)
 
 
-def of_first_copy(
+def of_first_copy[T](
     source: Source, read: Callable[[Path, Mapping[str, str]], T]
 ) -> tuple[T, dict[str, str]]:
     """Read a data set from the first place that has it: --data, the hub's cache, or the hub.

@@ -40,6 +40,6 @@ def as_number(label: float | str) -> float | None:
     """Return the value of a label, also of a string such as "7"; None if it is no number."""
     try:
         value = float(label)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     return value if math.isfinite(value) else None

@@ -207,7 +207,7 @@ def _parse(path: Path) -> Any:
     """Return the content of a JSON file, which may be compressed."""
     try:
         return json.loads(decoded(unpacked(path), str(path)))
-    except (UserError, MemoryError):
+    except UserError, MemoryError:
         raise
     except Exception as error:  # each kind of compression has errors of its own
         raise UserError(

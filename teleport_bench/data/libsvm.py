@@ -147,7 +147,7 @@ def _content(path: Path, limit: int = -1) -> bytes:
     """Return the decompressed content of a file, or its first bytes."""
     try:
         return unpacked(path, limit)
-    except (UserError, MemoryError):
+    except UserError, MemoryError:
         raise
     except Exception as error:  # each kind of compression has errors of its own
         raise UserError(

@@ -7,13 +7,11 @@ import threading
 import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from torch import Tensor
 
 from teleport_bench.distributed.connections import Wait, Wire
-
-T = TypeVar("T")
 
 MAX_ROUNDS = 4
 """The most rounds whose exchanges are unfinished at once, which bounds their memory."""
@@ -59,7 +57,7 @@ class TwoWayCountingWire(CountingWire):
         return super().receive(source, tag, out)
 
 
-class Later(Generic[T]):
+class Later[T]:
     """A value that the first thread which calls for it computes. Nobody may change it."""
 
     def __init__(self, compute: Callable[[], T], depth: int = 0) -> None:
@@ -110,7 +108,9 @@ class InFlight:
         self._threads: ThreadPoolExecutor | None = None
         self._errors: list[Exception] = []
 
-    def exchange(self, finish: Callable[[], T], *, sends: bool = False, depth: int = 0) -> Later[T]:
+    def exchange[T](
+        self, finish: Callable[[], T], *, sends: bool = False, depth: int = 0
+    ) -> Later[T]:
         """Note the rest of an exchange. If it `sends`, a thread begins with it at once."""
         self._exchanges = [entry for entry in self._exchanges if not entry[1].is_done]
         if len(self._exchanges) >= MAX_EXCHANGES:
@@ -121,13 +121,13 @@ class InFlight:
             self._start(later)
         return later
 
-    def result(self, compute: Callable[[], T], depth: int) -> Later[T]:
+    def result[T](self, compute: Callable[[], T], depth: int) -> Later[T]:
         """Note a computation that needs the result of an exchange."""
         later = Later(compute, depth)
         self._results.append((self._round, weakref.ref(later)))
         return later
 
-    def wait(self, later: Later[T]) -> T:
+    def wait[T](self, later: Later[T]) -> T:
         """Return a value, or raise the first error of any thread."""
         if later.is_done:
             return later()

@@ -227,7 +227,7 @@ def _run_worker(
     try:
         setup.apply()
         serve(world, settings, patience, silence)
-    except (PeerError, KeyboardInterrupt):  # process 0 reports it
+    except PeerError, KeyboardInterrupt:  # process 0 reports it
         sys.exit(LOST)
     except UserError as error:
         print(f"teleport-bench: process {world.rank}: {error}", file=sys.stderr)

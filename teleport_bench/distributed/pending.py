@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import itertools
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
@@ -13,8 +13,6 @@ from torch.utils._pytree import tree_map
 
 from teleport_bench.distributed.in_flight import MAX_DEPTH, InFlight, Later
 from teleport_bench.steps.torch_watch import unwatched
-
-T = TypeVar("T")
 
 READS_FORM = {
     *(getattr(Tensor, name).__get__ for name in ("shape", "dtype", "device", "ndim")),
@@ -92,12 +90,12 @@ def _with_gaps(flight: InFlight, plain: Tensor, gaps: list[Gap]) -> Tensor:
     return complete(x) if any(gap.values.depth > MAX_DEPTH for gap in gaps) else x
 
 
-def memory_of(x: T) -> T:
+def memory_of[T](x: T) -> T:
     """Return a plain tensor of the same form, whose values may be missing."""
     return cast(T, x.tb_plain) if isinstance(x, Pending) else x
 
 
-def complete(x: T) -> T:
+def complete[T](x: T) -> T:
     """Wait for the values of a `Pending`, and return them. Anything else is returned as it is."""
     if isinstance(x, Pending):
         for gap in x.tb_gaps:
@@ -105,7 +103,7 @@ def complete(x: T) -> T:
     return arrived(x)
 
 
-def arrived(x: T) -> T:
+def arrived[T](x: T) -> T:
     """Fill the gaps whose values exist by now, and return a plain tensor if none is left."""
     if not isinstance(x, Pending):
         return x

@@ -13,14 +13,12 @@ import uuid
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from teleport_bench.core.errors import UserError
 from teleport_bench.execution.progress import importing_extra
 from teleport_bench.record import Record
 from teleport_bench.spec.run import RunSpec, flatten
-
-T = TypeVar("T")
 
 FLUSH_SECONDS = 5.0
 """How long the metrics of a run are collected before they are sent to MLflow in one request."""
@@ -289,7 +287,7 @@ def _mlflow_name(name: str) -> str:
     return name if is_plain_path else re.sub(r"[/.]", "_", name)
 
 
-def _with_valid_names(values: Mapping[str, T], make_valid: Callable[[str], str]) -> dict[str, T]:
+def _with_valid_names[T](values: Mapping[str, T], make_valid: Callable[[str], str]) -> dict[str, T]:
     """Rename the keys that a tool refuses. A new name that is taken gets a number."""
     renamed: dict[str, T] = {}
     for name, value in values.items():

@@ -56,7 +56,7 @@ def recognised(module: nn.Module, input_shape: Shape) -> Chain | None:
     try:
         row = torch.zeros(1, chain.n_params)
         scores = chain.logits(chain.views(row), torch.zeros(1, 2, *input_shape))
-    except (RuntimeError, ValueError):  # such as a linear layer on the lines of an image
+    except RuntimeError, ValueError:  # such as a linear layer on the lines of an image
         return None
     return chain if scores.ndim == 3 else None
 

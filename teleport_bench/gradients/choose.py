@@ -6,7 +6,6 @@ import math
 import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import TypeVar
 
 from torch.nn import functional as F
 
@@ -20,8 +19,6 @@ from teleport_bench.gradients.loop import Loop
 from teleport_bench.gradients.lowering import Lowering
 from teleport_bench.gradients.reference import Reference, Way
 from teleport_bench.gradients.vmapped import Vmap, forms_to_try, why_vmap_is_slower
-
-AnyWay = TypeVar("AnyWay", bound=Way)
 
 
 @dataclass(frozen=True)
@@ -80,7 +77,7 @@ def choose(model: Examined, reference: Reference, cpp: Lowering | None = None) -
         check_compile(model)
     rejected: dict[str, str] = {}
 
-    def first_that_agrees(ways: Iterable[AnyWay]) -> AnyWay | None:
+    def first_that_agrees[AnyWay: Way](ways: Iterable[AnyWay]) -> AnyWay | None:
         for way in ways:
             obstacle = way.obstacle() or way.difference(reference)
             if obstacle is None:

@@ -265,7 +265,7 @@ def _trace_batch(module: nn.Module, loss: Head, sets: Sets, size: int) -> Trace:
     try:
         with seeding_all(CPU, 0):  # dropout must not advance the user's generator
             return trace(module, loss, inputs, targets)
-    except (UnsupportedError, MemoryError):
+    except UnsupportedError, MemoryError:
         raise
     except Exception as error:  # the module is the user's
         raise UnsupportedError(f"it fails on {size} samples ({first_line(error)})") from error

@@ -91,7 +91,7 @@ class Way(ABC):
         """Say what this way computes differently from plain torch, if anything."""
         try:
             result = reference.difference(self.results)
-        except (MemoryError, torch.OutOfMemoryError):
+        except MemoryError, torch.OutOfMemoryError:
             raise
         except Exception as error:  # the module is the user's
             return self.explain(error)

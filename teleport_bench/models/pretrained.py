@@ -182,7 +182,7 @@ def _reads_ahead(model: Any, source: str) -> bool:
     try:
         with torch.no_grad():
             changes = (module(tokens) - module(changed)).abs().amax(-1)
-    except (MemoryError, torch.OutOfMemoryError):
+    except MemoryError, torch.OutOfMemoryError:
         raise
     except Exception as error:  # each architecture has its own errors
         raise UserError(

@@ -150,12 +150,12 @@ class PythonState:
         # This runs in every round, so everything is first compared without a loop in Python.
         items = itertools.chain.from_iterable(self._filled)
         has_same_lengths = list(map(len, self._collections)) == self._lengths
-        if has_same_lengths and all(map(operator.is_, items, self._items)):
+        if has_same_lengths and all(map(operator.is_, items, self._items, strict=True)):
             return None
         for (place, values, names), before in zip(self._watched, self._contents, strict=True):
             if len(values) != len(before):
                 return place
-            for index, is_same in enumerate(map(operator.is_, values, before)):
+            for index, is_same in enumerate(map(operator.is_, values, before, strict=True)):
                 if not is_same:
                     return names[index] if names else place
         return None

@@ -48,7 +48,7 @@ def _pair(sides: Sides) -> tuple[int, int]:
 
 def _window(size: Sides, stride: Sides | None, padding: Sides) -> dict[str, Any]:
     """Return the options of an operation that moves a kernel or a pooling window over an image."""
-    down, across = map(Window, _pair(size), _pair(stride or size), _pair(padding))
+    down, across = map(Window, _pair(size), _pair(stride or size), _pair(padding), strict=True)
     return down._asdict() | {"across": None if across == down else across}
 
 

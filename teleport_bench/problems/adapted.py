@@ -68,7 +68,7 @@ def adapted(function: Function, dtype: torch.dtype = torch.float32) -> Function:
                 return function(copied(outputs), copied(targets))
             with _Gathering(device):
                 return function(copied(outputs), copied(targets))
-        except (UserError, torch.OutOfMemoryError):
+        except UserError, torch.OutOfMemoryError:
             raise
         except Exception:  # libraries wrap the TypeError of `Tensor.numpy` in errors of their own
             if device.type == "cpu":
@@ -83,7 +83,7 @@ def adapted(function: Function, dtype: torch.dtype = torch.float32) -> Function:
             return on_any_device(outputs, targets)
         try:
             return on_any_device(outputs, copied(targets))
-        except (TypeError, AttributeError):
+        except TypeError, AttributeError:
             return on_any_device(logits, targets)
 
     return call

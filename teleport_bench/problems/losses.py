@@ -12,7 +12,7 @@ import functools
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -223,9 +223,6 @@ def one_output(outputs: Tensor) -> str:
     )
 
 
-Function = TypeVar("Function", bound=Callable[..., Tensor])
-
-
 @dataclass(frozen=True)
 class Measure:
     """A metric of a model's outputs and the targets."""
@@ -245,7 +242,7 @@ BUILT_IN_MEASURES: dict[str, Measure] = {}
 """The built-in ones, including those whose names users have taken."""
 
 
-def metric(
+def metric[Function: Callable[..., Tensor]](
     *,
     better: str,
     name: str | None = None,

@@ -87,7 +87,7 @@ def code() -> dict[str, Any]:
             if Path(_git(root, "rev-parse", "--show-toplevel")).samefile(root):
                 facts["commit"] = _git(root, "rev-parse", "HEAD")
                 facts["dirty"] = bool(_git(root, "status", *CHANGES))
-        except (OSError, subprocess.SubprocessError):
+        except OSError, subprocess.SubprocessError:
             pass  # git is missing or does not answer, or there is no commit: use only the version
     return facts | {"sources": _digest(_source_files())[:12], "corrections": LATEST}
 

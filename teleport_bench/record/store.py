@@ -11,7 +11,7 @@ import time
 import weakref
 from collections.abc import Collection, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from teleport_bench.core import files, heartbeats, locks, references
 from teleport_bench.core.errors import DISK_FULL, UserError, first_few
@@ -44,8 +44,6 @@ KEPT = (
     f"is an earlier {RECORDS_FILE} that could not be read whole, and whose intact records were "
     "taken over: remove it unless you want to repair it"
 )
-
-Notes = TypeVar("Notes", dict[str, str], list[str])
 
 
 class Store:
@@ -340,7 +338,9 @@ class Store:
         records.accepted = set(map(str, self._read_notes(ACCEPTED_FILE, list)))
         return records
 
-    def _read_notes(self, name: str, kind: type[Notes]) -> Notes:
+    def _read_notes[Notes: (dict[str, str], list[str])](
+        self, name: str, kind: type[Notes]
+    ) -> Notes:
         """Return a file that `keep_changes` has written; empty if it is missing or damaged."""
         path = self.folder / name
         refuse_link(path)

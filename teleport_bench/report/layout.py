@@ -118,7 +118,7 @@ def with_settings_in_labels(view: Results, keys: Sequence[str]) -> Results:
 
     def relabel(run: ReportedRun) -> ReportedRun:
         own = [key for key in keys if run.planned.varies(key)]
-        names = map(titles.phrase, own, _planned_values(run, own))
+        names = map(titles.phrase, own, _planned_values(run, own), strict=True)
         return replace(run, label=", ".join([run.label, *names]))
 
     return replace(view, runs=[*map(relabel, view.runs)])
@@ -142,7 +142,7 @@ def in_order(combinations: Iterable[Values], *, alphabetical: bool = False) -> l
         is_in_suites_order = isinstance(value, str) and not alphabetical
         return (False, True, seen.index(value)) if is_in_suites_order else order(value)
 
-    return sorted(known, key=lambda values: [*map(rank, values, first_seen)])
+    return sorted(known, key=lambda values: [*map(rank, values, first_seen, strict=True)])
 
 
 def problem_of(run: ReportedRun) -> str:

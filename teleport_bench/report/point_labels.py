@@ -76,7 +76,7 @@ def label_points(
         free = [
             place
             for place in _places(at, (width, height), pixels)
-            if all(map(ax.bbox.contains, place.box.intervalx, place.box.intervaly))
+            if all(map(ax.bbox.contains, place.box.intervalx, place.box.intervaly, strict=True))
             and not place.box.count_overlaps([*markers, *written])
         ]
         if not free:

@@ -7,7 +7,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple
 
 from teleport_bench.core.errors import counted
 from teleport_bench.core.registry import Choice
@@ -15,8 +15,6 @@ from teleport_bench.core.spaces import Space
 from teleport_bench.search.keys import MethodTune, Tune
 from teleport_bench.search.races import Loss, Race, Races, Trial, by_preference
 from teleport_bench.search.space import SampledSpace, SearchSpace
-
-S = TypeVar("S", bound=SearchSpace)
 
 
 class Entrant(NamedTuple):
@@ -31,7 +29,7 @@ class Entrant(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Strategy(ABC, Generic[S]):
+class Strategy[S: SearchSpace](ABC):
     """Chooses the trials of one configuration. box.py is a short example.
 
     Implement `first_race`, `races` and `n_heats`. The other members have defaults. A

@@ -179,5 +179,5 @@ def memory_of(x: Tensor) -> object:
     """Return an object that a tensor has in common with its views."""
     try:
         return x.untyped_storage()
-    except (NotImplementedError, RuntimeError):  # such as a sparse tensor
+    except NotImplementedError, RuntimeError:  # such as a sparse tensor
         return x

@@ -46,7 +46,7 @@ def _for_each_run(function: Callable[[float, float], float]) -> Callable[[PerRun
             return cast(PerRun, NotImplemented)  # a `Rate` or a tensor then takes this object
         others = other.values if isinstance(other, PerRun) else (other,) * len(self.values)
         try:
-            return PerRun(tuple(map(function, self.values, others)), self.column_of)
+            return PerRun(tuple(map(function, self.values, others, strict=True)), self.column_of)
         except ArithmeticError:  # only the run that divides by zero should fail
             raise SharedFleetError(NEEDS_ONE_VALUE) from None
 

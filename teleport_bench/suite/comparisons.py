@@ -19,7 +19,6 @@ import itertools
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TypeVar
 
 from teleport_bench.core.dotted_keys import is_part
 from teleport_bench.core.metrics import METRICS, TO_TARGET
@@ -28,8 +27,6 @@ from teleport_bench.suite.items import ClaimSpec
 from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.roles import GRAPH, Role, Roles, overlaps
 from teleport_bench.suite.settings import Scalar, labels_like, value_of
-
-K = TypeVar("K", bound=Hashable)
 
 Pair = tuple[str, str]
 """A method and its baseline as the suite names them: labels, or patterns such as "D-SGD*"."""
@@ -225,7 +222,7 @@ def _values(keys: Sequence[str], cell: PlannedRun) -> tuple[Scalar | None, ...]:
     return tuple(map(cell.written.get, keys))
 
 
-def _grouped(
+def _grouped[K: Hashable](
     cells: Iterable[PlannedRun], key: Callable[[PlannedRun], K]
 ) -> dict[K, list[PlannedRun]]:
     groups = defaultdict(list)

@@ -65,7 +65,7 @@ def as_then(source: Mapping[str, Any], then: Mapping[str, Any], earlier: Default
 
     def undone(now: Any, was: Any) -> Any:
         if isinstance(now, list) and isinstance(was, list) and len(now) == len(was):
-            return [*map(undone, now, was)]
+            return [*map(undone, now, was, strict=True)]
         if not isinstance(now, dict):
             return was if (f"{NAME}{was}", now) in defaults else now
         stored = was if isinstance(was, dict) else {}

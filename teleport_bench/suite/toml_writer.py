@@ -17,10 +17,14 @@ def to_toml(source: Mapping[str, Any]) -> str:
     sections = []
     for key, value in source.items():
         if isinstance(value, Mapping):
-            sections += ["", f"[{_key(key)}]", *map(_statement, value, value.values())]
+            sections += ["", f"[{_key(key)}]", *map(_statement, value, value.values(), strict=True)]
         elif isinstance(value, list) and value and all(isinstance(v, Mapping) for v in value):
             for table in value:
-                sections += ["", f"[[{_key(key)}]]", *map(_statement, table, table.values())]
+                sections += [
+                    "",
+                    f"[[{_key(key)}]]",
+                    *map(_statement, table, table.values(), strict=True),
+                ]
         else:
             lines.append(_statement(key, value))
     return "\n".join([*lines, *sections, ""])

@@ -14,7 +14,6 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Sequence
-from typing import TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,8 +24,8 @@ from teleport_bench.core.registry import TOPOLOGIES
 from teleport_bench.topologies.rounds import Topology, check_size
 from teleport_kernels import Mixing
 
-Nodes: TypeAlias = NDArray[np.int64]
-Entries: TypeAlias = tuple[Nodes, Nodes, NDArray[np.float64]]
+type Nodes = NDArray[np.int64]
+type Entries = tuple[Nodes, Nodes, NDArray[np.float64]]
 """Some entries of a mixing matrix, as three arrays: their rows, columns and weights."""
 
 

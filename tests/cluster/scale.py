@@ -15,7 +15,7 @@ import tempfile
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from teleport_bench.cli import main
 from teleport_bench.execution import work_units
@@ -27,8 +27,6 @@ from teleport_bench.record import Record, Store
 from teleport_bench.record.provenance import code, environment
 from teleport_bench.spec.run import RunSpec
 from teleport_bench.suite.suite import Suite
-
-T = TypeVar("T")
 
 SUITE = """\
 title = "Many runs"
@@ -82,7 +80,7 @@ def made_up(specs: Sequence[RunSpec], device: Any, *_: object) -> list[Record]:
     ]
 
 
-def timed(name: str, what: Callable[[], T]) -> T:
+def timed[T](name: str, what: Callable[[], T]) -> T:
     """Print the time of a call on one core."""
     began = time.process_time()
     found = what()

@@ -48,7 +48,7 @@ def test_a_round_of_teleportation_waits_for_its_slowest_teleport_and_gossip(dist
         return max(0 if i == j else 1e-4 + 5e-6 * of(abs(i - j)) for i, j in pairs)
 
     gossips = sum(slowest(held, held[1:] + held[:1]) for held in holders)
-    teleports = sum(map(slowest, holders[:-1], holders[1:]))
+    teleports = sum(map(slowest, holders[:-1], holders[1:], strict=True))
     found = seconds(run, latency=1e-4, delay=5e-6, distance=distance, compute=1e-3, form="simple")
     assert found == pytest.approx(20 * 1e-3 + gossips + teleports)
 

@@ -94,7 +94,7 @@ def test_results_are_the_same_in_every_engine_and_fleet(step):
     alone = [final_models([each])[0] for each in runs]
     assert not torch.equal(alone[0], alone[1])
     for engine in ("torch", "graph"):
-        assert all(map(torch.equal, final_models(runs, engine), alone))
+        assert all(map(torch.equal, final_models(runs, engine), alone, strict=True))
     torch.testing.assert_close(final_models(runs, "compiled"), tuple(alone))
 
 

@@ -261,8 +261,8 @@ def test_only_one_of_several_simultaneous_processes_runs(sweep: Sweep) -> None:
     while len(ended) < 2:  # the third one waits in the middle of its sweep
         ready = multiprocessing.connection.wait([p.sentinel for p in running], LIMIT)
         assert ready, "no process has ended"
-        for sentinel in ready:
-            (process,) = (p for p in running if p.sentinel == sentinel)
+        for handle in ready:
+            (process,) = (p for p in running if p.sentinel == handle)
             running.remove(process)
             ended.append(end(process))
     (folder / "go").touch()

@@ -246,7 +246,7 @@ class Perceptron:
                 drawn[h] = rng.integers(width, size=(64 * n, self.batch))
             ids = torch.from_numpy(shards[node, drawn[h][position]])
             x = x.detach().requires_grad_()
-            A, a, B, b = map(Tensor.view, x.split(self.sizes), self.shapes)
+            A, a, B, b = map(Tensor.view, x.split(self.sizes), self.shapes, strict=True)
             scores = F.linear(F.linear(self.inputs[ids], A, a).relu(), B, b)
             return torch.autograd.grad(F.cross_entropy(scores, self.labels[ids]), x)[0]
 

@@ -5,12 +5,10 @@ from __future__ import annotations
 
 import functools
 import multiprocessing
-import os
 import sys
 from collections.abc import Callable
 from multiprocessing import forkserver
 from multiprocessing.process import BaseProcess
-from pathlib import Path
 
 import pytest
 
@@ -26,8 +24,7 @@ def _start_server() -> None:
     """Start the server, instead of one that the package has started with fewer imports."""
     forkserver._forkserver._stop()
     PROCESSES.set_forkserver_preload(["warmed"])
-    with pytest.MonkeyPatch.context() as patch:  # before 3.13, the server ignores our sys.path
-        patch.setenv("PYTHONPATH", str(Path(__file__).parent), prepend=os.pathsep)
+    with pytest.MonkeyPatch.context() as patch:
         # else their waiting threads take time, too
         patch.setenv("OMP_WAIT_POLICY", "passive")
         forkserver.ensure_running()

@@ -79,7 +79,9 @@ def wrong(backend: str) -> Iterator[str]:
     if not far_apart(backend):
         yield "rows far apart"
     for name, mixing in graphs().items():
-        if not all(map(torch.equal, mixed(mixing, backend), mixed(mixing, "reference"))):
+        if not all(
+            map(torch.equal, mixed(mixing, backend), mixed(mixing, "reference"), strict=True)
+        ):
             yield name
     x, shift = torch.randn(200, 8), tk.Mixing.from_dense(torch.eye(200).roll(1, 0))
     if not torch.equal(tk.gossip_mix(x, shift, backend=backend), x.roll(1, 0)):

@@ -82,7 +82,7 @@ def test_a_device_has_the_bits_of_the_cpu(
     assert same(tk.gossip_mix(there[0], W), mixed)
     assert same(tk.sgd_mix(*there[:2], W, momentum=there[2], **how), stepped)
     assert same(there[2], momentum)
-    assert all(map(same, tk.consensus(there[0]), mean))
+    assert all(map(same, tk.consensus(there[0]), mean, strict=True))
     assert same(tk.gossip_mix(there[0], W, out=there[0]), mixed), "in place"
 
 
@@ -99,7 +99,7 @@ def test_the_fused_teleport_in_place_has_the_bits_of_the_cpu(strategy: str) -> N
         with strategies.force(strategy):
             tk.sgd_mix(x, grad, W, lr=0.1, momentum=momentum, beta=0.9, **moves)
         results.append((x, momentum))
-    assert all(map(same, *results))
+    assert all(map(same, *results, strict=True))
 
 
 def test_every_launch_has_the_same_bits() -> None:
@@ -110,14 +110,14 @@ def test_every_launch_has_the_same_bits() -> None:
         momentum = start.clone()
         found = tk.sgd_mix(x, grad, mixing, lr=0.1, momentum=momentum, beta=0.9), momentum
         wanted = wanted or found
-        assert all(map(torch.equal, found, wanted))
+        assert all(map(torch.equal, found, wanted, strict=True))
 
 
 def test_more_groups_than_the_second_dimension_of_a_grid_work() -> None:
     x = normal(GROUPS, 3, dtype=torch.float32)
     groups = torch.arange(GROUPS)
     found = tk.consensus(x.to(DEVICE), groups.to(DEVICE))
-    assert all(map(same, found, tk.consensus(x, groups, backend="cpu")))
+    assert all(map(same, found, tk.consensus(x, groups, backend="cpu"), strict=True))
 
 
 @pytest.mark.skipif(SMALL, reason="it has no small size")

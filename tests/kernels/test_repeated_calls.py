@@ -123,7 +123,9 @@ def test_layers_of_one_size_keep_their_plans(monkeypatch):
     layers = [x, x.view(3, 3, 4), x.view(3, 4, 3), x.double(), x[:, 0]]
     expected = [tk.gossip_mix(layer, mixing) for layer in layers]
     monkeypatch.delattr(backends, "mix")
-    assert all(map(torch.equal, (tk.gossip_mix(layer, mixing) for layer in layers), expected))
+    assert all(
+        map(torch.equal, (tk.gossip_mix(layer, mixing) for layer in layers), expected, strict=True)
+    )
 
 
 @pytest.mark.parametrize("k", [2, 64, 2500])

@@ -232,7 +232,7 @@ def test_one_compiled_graph_has_the_bits_of_eager_calls() -> None:
         again, out_again = m.clone(), out.clone()
         expected = everything(x, g, m, out, graph(seed=seed))
         found = compiled(x, g, again, out_again, graph(seed=seed))
-        assert all(map(torch.equal, found, expected))
+        assert all(map(torch.equal, found, expected, strict=True))
         assert torch.equal(out, out_again)
 
 

@@ -21,32 +21,30 @@ make = SimpleNamespace(**runpy.run_path(str(ROOT / "make.py")))
 
 class Machine(NamedTuple):
     uv_platform: str
-    python: str
     target: str
-    installs: str  # "pinned", "unpinned" or "nothing"
+    installs: str  # "pinned" or "nothing"
     libc: tuple[str, str] = ("", "")
     macos: str = ""
 
 
 GLIBC = ("glibc", "2.28")
 MACHINES = [
-    Machine("x86_64-manylinux_2_28", "3.14", "linux-x86_64", "pinned", GLIBC),
-    Machine("aarch64-manylinux_2_28", "3.11", "linux-aarch64", "pinned", GLIBC),
-    Machine("x86_64-pc-windows-msvc", "3.11", "win-amd64", "pinned"),
-    Machine("x86_64-pc-windows-msvc", "3.14", "win-amd64", "pinned"),
-    Machine("aarch64-apple-darwin", "3.14", "macosx-arm64", "pinned", macos="14.0"),
-    Machine("x86_64-manylinux_2_28", "3.15", "linux-x86_64", "unpinned", GLIBC),
-    Machine("aarch64-apple-darwin", "3.13", "macosx-arm64", "unpinned", macos="13.0"),
-    Machine("aarch64-apple-darwin", "3.13", "macosx-arm64", "unpinned", macos="12.0"),
-    Machine("aarch64-apple-darwin", "3.13", "macosx-arm64", "nothing", macos="11.0"),
-    Machine("x86_64-apple-darwin", "3.12", "macosx-x86_64", "nothing", macos="15.0"),
-    Machine("aarch64-pc-windows-msvc", "3.12", "win-arm64", "nothing"),
-    Machine("i686-pc-windows-msvc", "3.12", "win32", "nothing"),
-    Machine("x86_64-unknown-linux-musl", "3.12", "linux-x86_64", "nothing"),
-    Machine("x86_64-manylinux_2_17", "3.12", "linux-x86_64", "nothing", ("glibc", "2.17")),
+    Machine("x86_64-manylinux_2_28", "linux-x86_64", "pinned", GLIBC),
+    Machine("aarch64-manylinux_2_28", "linux-aarch64", "pinned", GLIBC),
+    Machine("x86_64-pc-windows-msvc", "win-amd64", "pinned"),
+    Machine("aarch64-apple-darwin", "macosx-arm64", "pinned", macos="14.0"),
+    Machine("aarch64-apple-darwin", "macosx-arm64", "nothing", macos="13.0"),
+    Machine("aarch64-apple-darwin", "macosx-arm64", "nothing", macos="11.0"),
+    Machine("x86_64-apple-darwin", "macosx-x86_64", "nothing", macos="15.0"),
+    Machine("aarch64-pc-windows-msvc", "win-arm64", "nothing"),
+    Machine("i686-pc-windows-msvc", "win32", "nothing"),
+    Machine("x86_64-unknown-linux-musl", "linux-x86_64", "nothing"),
+    Machine("x86_64-manylinux_2_17", "linux-x86_64", "nothing", ("glibc", "2.17")),
 ]
 each_machine = pytest.mark.parametrize(
-    "machine", MACHINES, ids=lambda machine: "-".join(filter(None, (*machine[:2], machine.macos)))
+    "machine",
+    MACHINES,
+    ids=lambda machine: "-".join(filter(None, (machine.uv_platform, machine.macos))),
 )
 
 
@@ -63,7 +61,7 @@ def test_the_index_has_the_wheels_that_are_expected(machine: Machine) -> None:
     def resolves(*options: str) -> bool:
         command = ["uv", "pip", "compile", "pyproject.toml", "--extra", "test", *options]
         command += ["--only-binary", ":all:", "--python", sys.executable]
-        command += ["--python-platform", machine.uv_platform, "--python-version", machine.python]
+        command += ["--python-platform", machine.uv_platform]
         macos = {"MACOSX_DEPLOYMENT_TARGET": machine.macos} if machine.macos else {}
         process = subprocess.run(
             command, cwd=ROOT, env=os.environ | macos, capture_output=True, text=True, check=False

@@ -199,7 +199,7 @@ def test_censored_values_are_excluded_from_means(runs):
     ],
 )
 def test_a_summary_counts_missed_targets(values, censored, text):
-    found = summarise([*map(Result, values, map(bool, censored))])
+    found = summarise([*map(Result, values, map(bool, censored), strict=True)])
     assert found.text("{:.0f}") == text
 
 

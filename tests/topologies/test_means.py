@@ -74,7 +74,7 @@ def test_the_mean_of_the_present_is_that_of_numpy(among: Any, pull: float) -> No
 def test_a_large_complete_graph_is_still_a_whole_mixing() -> None:
     W, whole = Mean(N), circulant(N, range(N))
     assert (W.n_rows, W.nnz) == (whole.n_rows, whole.nnz)
-    assert all(map(torch.equal, W.tensors(), whole.tensors()))
+    assert all(map(torch.equal, W.tensors(), whole.tensors(), strict=True))
     file = io.BytesIO()
     torch.save(Mean(N), file)
     assert torch.equal(torch.load(io.BytesIO(file.getvalue())).dense(), whole.dense())
@@ -253,4 +253,4 @@ def test_samples_of_a_dense_graph_have_the_same_matrices(
     graphs = spec(SAMPLING, nodes).resolve().graphs_after_faults
     by_round = graphs.draw(1)
     monkeypatch.setattr(client_sampling, "DENSE", nodes)
-    assert all(map(np.array_equal, by_round, graphs.draw(1)))
+    assert all(map(np.array_equal, by_round, graphs.draw(1), strict=True))

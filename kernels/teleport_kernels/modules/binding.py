@@ -61,7 +61,9 @@ class Watch(NamedTuple):
     def has_same_members(self) -> bool:
         """Tell whether no parameter or child has been replaced."""
         members = list(chain.from_iterable(self.slots))
-        return len(members) == len(self.members) and all(map(operator.is_, members, self.members))
+        return len(members) == len(self.members) and all(
+            map(operator.is_, members, self.members, strict=True)
+        )
 
     def is_unchanged(self) -> bool:
         """Tell whether, besides, no parameter has moved, or has been frozen or unfrozen."""

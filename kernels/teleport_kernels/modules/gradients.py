@@ -77,7 +77,7 @@ class GradientRows:
     def _are_views(self, active: Sequence[Tensor]) -> bool:
         try:
             return list(map(Tensor.data_ptr, map(_grad, active))) == self._addresses
-        except (TypeError, RuntimeError):  # a gradient is None, or sparse
+        except TypeError, RuntimeError:  # a gradient is None, or sparse
             return False
 
 

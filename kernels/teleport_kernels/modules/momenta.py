@@ -50,5 +50,5 @@ def move_state(
 def _addresses(state: State) -> list[int] | None:
     try:
         return [entry[BUFFER].data_ptr() for entry in state.values() if entry]
-    except (KeyError, AttributeError):  # a buffer was deleted, or set to None
+    except KeyError, AttributeError:  # a buffer was deleted, or set to None
         return None

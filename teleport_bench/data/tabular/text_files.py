@@ -235,7 +235,7 @@ def has_columns(path: Path, kind: str, wanted: Collection[str]) -> bool:
             return set(wanted) <= set(pq.read_schema(path).names)
         with path.open("rb") as file:
             text = decoded_start(file.read(HEAD))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     if kind == "json":
         return all(json.dumps(column, ensure_ascii=False) in text for column in wanted)

@@ -7,13 +7,13 @@ from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.report.items.cells import Configuration
-from teleport_bench.report.items.matches import Place, TableComparisons, places_of
+from teleport_bench.report.items.matches import TableComparisons, places_of
 from teleport_bench.report.results import grouped
 from teleport_bench.report.table import Stat
 from teleport_bench.suite.items import TableSpec
 
 
-def find_best(
+def find_best[Place: Hashable](
     shown: Mapping[Place, Configuration],
     spec: TableSpec,
     compared: TableComparisons,
@@ -67,7 +67,9 @@ def find_best(
     return best
 
 
-def _strongest(group: Sequence[Place], stats: Mapping[Place, Stat]) -> Collection[Place]:
+def _strongest[Place: Hashable](
+    group: Sequence[Place], stats: Mapping[Place, Stat]
+) -> Collection[Place]:
     """Return the few cells that a cell must equal in order to equal all of a group."""
     sign = METRICS[stats[group[0]].metric].sign
     summaries = {place: stats[place].summary for place in group}

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
-from typing import TypeVar
 
 from teleport_bench.core.metrics import METRICS, PRICES
 from teleport_bench.report.items.best_baselines import against_the_best, name_of
@@ -21,10 +20,8 @@ from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.roles import GRAPH, Role, overlaps
 from teleport_bench.suite.settings import RECORDED, Scalar, labels_like, show, value_of
 
-Place = TypeVar("Place", bound=Hashable)
 
-
-def places_of(shown: Mapping[Place, Configuration]) -> dict[Hashable, list[Place]]:
+def places_of[Place: Hashable](shown: Mapping[Place, Configuration]) -> dict[Hashable, list[Place]]:
     """Return where a table shows each cell: in one place, unless it gives seeds their own."""
     places: dict[Hashable, list[Place]] = {}
     for place, configuration in shown.items():
@@ -140,7 +137,7 @@ class TableComparisons:
         return [*{(c.method.configuration, c.baseline.configuration): c for c in shown}.values()]
 
     @staticmethod
-    def parts_that_meet(
+    def parts_that_meet[Place: Hashable](
         comparison: Comparison,
         shown: Mapping[Place, Configuration],
         places: Mapping[Hashable, Sequence[Place]],

@@ -101,7 +101,7 @@ def build_pivot(view: Results, spec: TableSpec, compared: TableComparisons) -> T
     bold = set()
     marked = set()
     for r, (block, label) in enumerate(ordered):
-        settings = dict(zip(row_keys, map(titles.cell, row_keys, block), strict=True))
+        settings = dict(zip(row_keys, map(titles.cell, row_keys, block, strict=True), strict=True))
         results = [rows[block, label].get(column, "") for column in columns]
         lines.append([*(settings.get(key, label) for key in stub), *results])
         for i, (name, at) in enumerate(columns, len(stub)):
@@ -145,7 +145,7 @@ def _headings(spec: TableSpec, column: _Column, titles: Titles) -> _Headings:
         label = setting(column.name).label
     if not column.at:
         return _Headings(label, "", label)
-    *outer, short = map(titles.equation, as_list(spec.pivot), column.at)
+    *outer, short = map(titles.equation, as_list(spec.pivot), column.at, strict=True)
     above = [label, *outer] if len(spec.values) + bool(spec.chosen) > 1 else outer
     return _Headings(", ".join([*above, short]), ", ".join(above) or label, short)
 

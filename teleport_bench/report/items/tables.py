@@ -9,7 +9,6 @@ import itertools
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 import numpy as np
 
@@ -49,8 +48,6 @@ from teleport_bench.suite.keys import format_value
 from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.roles import Role
 from teleport_bench.suite.settings import Scalar, show
-
-T = TypeVar("T")
 
 BUDGET = "rounds"
 COST_COLUMNS = ("gradients", "megabytes_per_node")
@@ -177,7 +174,7 @@ def _select(table: Table, keys: Sequence[str]) -> Table:
     """Return a table with only these columns, in this order."""
     chosen = [table.keys.index(key) for key in keys]
 
-    def pick(values: Sequence[T]) -> list[T]:
+    def pick[T](values: Sequence[T]) -> list[T]:
         return [values[i] for i in chosen] if values else []
 
     leading = itertools.takewhile(lambda i: i < table.blocks, chosen[:-1])

@@ -12,13 +12,11 @@ import ctypes
 import itertools
 import warnings
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
 from emulated_cuda.device import memory
-
-Result = TypeVar("Result")
 
 counts: collections.Counter[str] = collections.Counter()
 """Numbers of "captures", "replays" and "triton launches" so far, for tests."""
@@ -125,7 +123,7 @@ def wait_for_device(reason: str) -> None:
         raise RuntimeError(f"called a synchronizing CUDA operation ({reason})")
 
 
-def launch(
+def launch[Result](
     kernel: Callable[[], Result], device: int, used: Iterable[int], written: Iterable[int]
 ) -> Result:
     """Run a kernel, and record it if a graph is being captured on its device.

@@ -49,7 +49,7 @@ def keys(model, name, above=()):
 def callable_(thing, name):
     try:
         parameters = [p for p in inspect.signature(thing).parameters.values() if p.name != "self"]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return
     named = [p for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)]
     yield (
