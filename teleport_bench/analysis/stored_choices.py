@@ -169,7 +169,7 @@ def _choice_as_json(choice: Tuned) -> dict[str, Any]:
         "tried": choice.n_tried,
         "scored": choice.n_scored,
     }
-    rare = {"unit": choice.unit, "refused": choice.refused}
+    rare = {"unit": choice.unit, "refused": choice.refused, "slack": choice.slack}
     return content | {key: value for key, value in rare.items() if value}
 
 
@@ -187,6 +187,7 @@ def _choice_from_json(content: Mapping[str, Any], run: PlannedRun, suite: Suite)
         n_scored=content["scored"],
         unit=content.get("unit"),
         refused=tuple(content.get("refused", ())),
+        slack=content.get("slack", 0.0),
     )
 
 

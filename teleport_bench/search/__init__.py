@@ -4,6 +4,6 @@ A `Strategy` yields races between `Trial`s and receives their rankings. `analysi
 these races into runs. To add a strategy, see `strategies.py`.
 
 - keys.py, space.py: what a suite asks for
-- strategy.py, races.py, choice.py: what all strategies share
+- strategy.py, races.py, choice.py, margin.py: what all strategies share
 - grid.py, box.py, climb.py, active_nodes.py: the strategies
 """

@@ -7,6 +7,7 @@ from typing import Annotated, Any, Final, Literal
 
 from pydantic import AfterValidator, Field, NonNegativeInt, PositiveFloat, model_validator
 
+from teleport_bench.core.absent import Absent
 from teleport_bench.core.errors import UserError, brief, suggest_name
 from teleport_bench.core.field_types import MetricName, distinct
 from teleport_bench.core.metrics import METRICS, TO_TARGET
@@ -34,6 +35,16 @@ STAND_INS: dict[str, Simplest] = {"diloco": "allreduce", "exact_diffusion": "dsg
 
 OF_ALL: Final = "all"
 """The key of `start` with the one setting from which every method starts."""
+
+TUNING_SEEDS = [1_000_001, 1_000_002, 1_000_003, 1_000_004, 1_000_005]
+"""The default seeds of tuning. They lie far from those that people report, so that adding a
+reported seed never changes them."""
+
+ENOUGH_SEEDS = 5
+"""With fewer tuning seeds, chance may decide a choice, and with it a verdict or a claim."""
+
+OF_LISTS = ("extend", "margin")
+"""The keys that only apply if all listed learning rates are tried."""
 
 DERIVED_SEEDS = 2**31  # a bound that every generator accepts
 
@@ -117,19 +128,28 @@ class MethodTune(TunedValues):
 class Tune(TunedValues):
     """Tuning: each configuration of the suite tries every combination of values, on separate seeds.
 
-    The combination with the best mean final metric is chosen, unless one of its runs diverges. Ties
-    go to the smaller number of active nodes, then to the smaller learning rate, and then to the
-    value that is listed first. Scores within a relative 1e-12 of each other are tied.
+    The combination with the best mean final metric is chosen, unless one of its runs diverges or
+    `margin` prefers a safer one. Ties go to the smaller number of active nodes, then to the smaller
+    learning rate, and then to the value that is listed first. Scores within a relative 1e-12 of
+    each other are tied.
     """
 
-    seeds: Annotated[list[NonNegativeInt], AfterValidator(distinct)] = Field(min_length=1)
-    """The seeds of the tuning runs, which must differ from the reported seeds."""
+    seeds: Annotated[list[NonNegativeInt], AfterValidator(distinct)] = Field(
+        default=TUNING_SEEDS, min_length=1
+    )
+    """The seeds of the tuning runs, which must differ from the reported seeds. A verdict from fewer
+    than five says so."""
     metric: MetricName
     """The metric whose final value decides."""
-    extend: Annotated[int, Field(ge=0, le=MAX_STAGES)] = 0
+    extend: Annotated[int, Field(ge=0, le=MAX_STAGES), Absent(0)] = 0
     """How many learning rates tuning may add beyond each end of a list, at the ratio of its last
     two. It adds one while that end is the best, or beats its neighbour, and a lower one if all have
     diverged. A list of one learning rate stays as it is. It does not go with `trials`."""
+    margin: Annotated[float, Field(ge=0, le=1), Absent(0.0)] = 0.0
+    """If the next higher learning rate after the best one has diverged, the best one may diverge on
+    a reported seed. Tuning then takes the best one without such a neighbour, if that loses less
+    than this share of the progress since round 0. With 0, the best score always wins. It does not
+    go with `trials`."""
     trials: Annotated[int, Field(gt=0, le=MAX_TRIALS)] | None = None
     """The number of combinations that each method tries, in place of all. A method searches the
     settings of `[tune]` that it has, and the `search_space` of its algorithm."""
@@ -143,8 +163,7 @@ class Tune(TunedValues):
     stages, and by default has as many stages as its seeds allow."""
     per_seed: bool = False
     """Whether each reported seed gets a climb of its own, on tuning seeds that are derived from it
-    and from `seeds`. The spread over the seeds then includes the variance of tuning. A method
-    without a `search_space` then searches all shared settings that it has."""
+    and from `seeds`. The spread over the seeds then includes the variance of tuning."""
     studies: Annotated[int, Field(gt=0, le=MAX_STUDIES)] = 1
     """The number of independent climbs, each with all `trials`. The best of their results on all
     seeds is chosen. Three help methods with many settings."""
@@ -188,14 +207,15 @@ class Tune(TunedValues):
 
     @model_validator(mode="before")
     @classmethod
-    def _give_climb_its_stages(cls, data: Any) -> Any:
-        """Give a climb as many stages as its seeds and trials allow, unless the suite sets them."""
-        if not (isinstance(data, dict) and data.get("strategy", "climb") == "climb"):
+    def _with_defaults_of_trials(cls, data: Any) -> Any:
+        """Switch off what needs lists, and give a climb as many stages as its seeds allow."""
+        if not (isinstance(data, dict) and type(trials := data.get("trials")) is int):
             return data
-        seeds, trials = data.get("seeds"), data.get("trials")
-        if not (isinstance(seeds, list) and type(trials) is int):
-            return data
-        return {"stages": max(1, min(len(seeds) - 1, trials // 2, MAX_STAGES))} | data
+        defaults = dict.fromkeys(OF_LISTS, 0)
+        seeds = data.get("seeds", TUNING_SEEDS)
+        if data.get("strategy", "climb") == "climb" and isinstance(seeds, list):
+            defaults["stages"] = max(1, min(len(seeds) - 1, trials // 2, MAX_STAGES))
+        return defaults | data
 
     @model_validator(mode="after")
     def _has_trials_for_stages(self) -> Tune:
@@ -205,13 +225,13 @@ class Tune(TunedValues):
         return self
 
     @model_validator(mode="after")
-    def _has_list_to_extend(self) -> Tune:
-        if self.extend and self.trials:
+    def _tries_whole_lists(self) -> Tune:
+        if self.trials and (key := next((key for key in OF_LISTS if getattr(self, key)), None)):
             message = (
-                "extend adds to a list of which all values are tried, but trials only tries some: "
-                "remove one of the two, or widen the range of lr"
+                f"{key} needs a list of which all values are tried, but trials only tries some: "
+                "remove one of the two"
             )
-            raise error_at(("extend", message))
+            raise error_at((key, message))
         return self
 
     @model_validator(mode="after")
@@ -287,6 +307,14 @@ class Tune(TunedValues):
     def deciding_seeds(self) -> list[int]:
         """The seeds on which the last comparison is made."""
         return self.seeds[:1] if self.short_trials else self.seeds
+
+    def too_few_seeds(self, least: int = ENOUGH_SEEDS) -> int:
+        """Return the number of deciding seeds if it is below `least`, and otherwise 0.
+
+        With `per_seed` it is 0, since the spread of the results then shows the luck of tuning.
+        """
+        n_seeds = len(self.deciding_seeds)
+        return n_seeds if n_seeds < least and not self.per_seed else 0
 
     @property
     def study_seeds(self) -> list[int]:
