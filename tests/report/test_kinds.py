@@ -13,6 +13,13 @@ SUITE = {
     "run": {"nodes": 4, "problem": "quadratic", "lr": 0.1, "rounds": 3},
     "method": [{"algorithm": "dsgd"}],
 }
+REQUIRED = {
+    "table": {"values": ["consensus"]},
+    "figure": {"y": "consensus"},
+    "profile": {"metric": "consensus"},
+    "timeline": {},
+    "map": {"metric": "consensus", "columns": ["nodes"]},
+}
 
 
 def test_each_kind_with_files_has_a_builder():
@@ -21,7 +28,6 @@ def test_each_kind_with_files_has_a_builder():
 
 @pytest.mark.parametrize("key", ITEMS)
 def test_an_invalid_item_is_the_only_mistake_of_its_suite(key):
-    ITEMS[key].model_validate({"name": "valid", **ITEMS[key].stand_in})
     with pytest.raises(tb.UserError, match=key) as error:
         tb.Suite.from_source("kinds", SUITE | {key: [3]})
     assert len(str(error.value).splitlines()) == 1
@@ -29,7 +35,7 @@ def test_an_invalid_item_is_the_only_mistake_of_its_suite(key):
 
 @pytest.mark.parametrize("key", [key for key, kind in ITEMS.items() if kind.files])
 def test_a_kind_makes_the_files_that_it_declares(key):
-    suite = tb.Suite.from_source("kinds", SUITE | {key: [{"name": "x", **ITEMS[key].stand_in}]})
+    suite = tb.Suite.from_source("kinds", SUITE | {key: [{"name": "x", **REQUIRED[key]}]})
     (item,) = suite.spec.items
     table, draw = content_of(Results.of(suite, {}), item)
     assert (table is not None, draw is not None) == ("table" in item.files, "figure" in item.files)

@@ -1,7 +1,7 @@
-"""Every mistake in tests/bad_suites/ is refused with its message, and nothing is left behind.
+"""Each suite in tests/bad_suites/ is refused with a place and a remedy, and leaves nothing behind.
 
-Each file there is a suite with one mistake. Its first line is a comment with the expected message,
-from the line of the mistake on; `..` stands for any text.
+Each file there is a suite with one mistake. Its first line is a comment with the line and the key
+with which the message begins, and then its remedy; `..` stands for any text.
 """
 
 from __future__ import annotations
@@ -28,6 +28,6 @@ def test_a_bad_suite_is_refused_with_a_remedy_and_leaves_nothing_behind(
     assert done.err.startswith(f"teleport-bench: {path}")
     said = done.err.removeprefix(f"teleport-bench: {path}").strip(" ,:\n")
     parts = re.split(r" ?\.\. ?", expected)
-    assert re.fullmatch(".*".join(map(re.escape, parts)), said), said
+    assert re.fullmatch(".*".join(map(re.escape, [*parts, ""])), said), said  # one line
     assert len(said) < 1000
     assert not list(tmp_path.iterdir())

@@ -111,7 +111,7 @@ def _with_scaled_gradients(spec: TableSpec) -> TableSpec:
     return spec.model_copy(update={"values": [*dict.fromkeys([*spec.values, "gradients"])]})
 
 
-def unknown_names(results: Results, spec: TableSpec) -> Iterator[tuple[str, str, str]]:
+def unknown_names(results: Results, spec: TableSpec) -> Iterator[tuple[str, str]]:
     """Find the names in a table's `columns` and `rename` that the table does not have.
 
     Args:
@@ -119,12 +119,12 @@ def unknown_names(results: Results, spec: TableSpec) -> Iterator[tuple[str, str,
         spec: The entry of the table in the suite.
 
     Yields:
-        The key ("columns" or "rename"), the name, and an error message.
+        The key ("columns" or "rename"), and an error message.
     """
     yield from _unknown_names(_build_whole(results.view(spec), spec), spec)
 
 
-def _unknown_names(table: Table, spec: TableSpec) -> Iterator[tuple[str, str, str]]:
+def _unknown_names(table: Table, spec: TableSpec) -> Iterator[tuple[str, str]]:
     """Yield what `unknown_names` does, for a table that still has all of its columns."""
     labels = dict.fromkeys(str(row[table.keys.index("method")]) for row in table.rows)
     # Only the results tell whether there are rows of differences, or of ratios.
@@ -134,7 +134,7 @@ def _unknown_names(table: Table, spec: TableSpec) -> Iterator[tuple[str, str, st
         for name in names:
             if name not in valid[key]:
                 fault = f"'{name}' does not exist{suggest_name(name, valid[key])}"
-                yield key, name, f"table '{spec.name}', {key}: {fault}"
+                yield key, f"table '{spec.name}', {key}: {fault}"
 
 
 def _build_whole(view: Results, spec: TableSpec) -> Table:
@@ -155,7 +155,7 @@ def _lists_details(spec: TableSpec) -> bool:
 
 def _select_and_rename(table: Table, spec: TableSpec) -> Table:
     """Apply the keys `columns` and `rename` of a table's entry in the suite."""
-    if messages := [message for _, _, message in _unknown_names(table, spec)]:
+    if messages := [message for _, message in _unknown_names(table, spec)]:
         raise UserError("\n".join(messages))
 
     def rename(heads: Sequence[str]) -> list[str]:

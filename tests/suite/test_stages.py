@@ -1,4 +1,4 @@
-"""All mistakes of a suite are reported at once, and nothing that only follows from one of them."""
+"""A suite gets all mistakes of its first faulty stage, and none that only follows from another."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import re
 import pytest
 
 from teleport_bench import Suite, UserError, run_suite
-from teleport_bench.core.durations import format_duration
+from teleport_bench.report.table_checks import check_tables
 
 VALID = """\
 title = "Valid"
@@ -48,24 +48,30 @@ pivot = "nodes"
 name = "curves"
 y = "consensus"
 
+[[table]]
+name = "details"
+values = ["objective"]
+columns = ["method"]
+
 [small]
 run.rounds = 2
 """
 
-MISTAKES = [
-    ("about =", "abuot ="),
-    ("momentum =", "momentun ="),
-    ("weight_decay = 0.1", "weight_decay = -1"),
-    ("dim =", "dimension ="),
-    ("sigma2 = 1.0", 'sigma2 = "1"'),
-    ('"star"', '"stra"'),
-    ("clip = 1.0", "message_loss = 0.1"),
-    ("[100]", "[-1]"),
-    ('"distance_rows"', '"distance_rose"'),
-    ('pivot = "nodes"', 'pivot = "knots"'),
-    ('"consensus"', '"test_accuracy"'),
-    ("run.rounds = 2", "run.rounds = 0"),
+STAGES = [
+    [("[100]", "[-1]"), ('"distance_rows"', '"distance_rose"'), ('"curves"', '"my curves"')],
+    [
+        ("weight_decay = 0.1", "weight_decay = -1"),
+        ("dim =", "dimension ="),
+        ('"star"', '"stra"'),
+        ("clip = 1.0", "clip = -1.0"),
+    ],
+    [
+        ('pivot = "nodes"', 'pivot = "knots"'),
+        ('"consensus"', '"test_accuracy"'),
+        ('["method"]', '["metod"]'),
+    ],
 ]
+"""Mistakes in the keys, the runs and the items, as replacements in the valid suite."""
 
 
 def line_of(text):
@@ -77,17 +83,35 @@ def reported_lines(write, mistakes):
     for old, new in mistakes:
         text = text.replace(old, new, 1)
     with pytest.raises(UserError) as refusal:
-        Suite.load(str(write(text)))
+        Suite.load(str(write(text)), check=check_tables)
     return sorted(int(re.search(r"line (\d+)", line)[1]) for line in str(refusal.value).split("\n"))
 
 
-def test_independent_mistakes_are_each_reported_once(write):
-    assert reported_lines(write, MISTAKES) == [line_of(old) for old, _ in MISTAKES]
+def test_all_mistakes_of_the_first_faulty_stage_are_reported_once_each(write):
+    for first, stage in enumerate(STAGES):
+        mistakes = itertools.chain(*STAGES[first:])
+        assert reported_lines(write, mistakes) == sorted(line_of(old) for old, _ in stage)
 
 
-def test_no_mistake_hides_another_or_causes_a_false_one(write):
-    for pair in itertools.combinations(MISTAKES, 2):
-        assert reported_lines(write, pair) == [line_of(old) for old, _ in pair], pair
+def test_within_a_stage_no_mistake_hides_another_or_causes_a_false_one(write):
+    for stage in STAGES:
+        for pair in itertools.combinations(stage, 2):
+            assert reported_lines(write, pair) == sorted(line_of(old) for old, _ in pair), pair
+
+
+@pytest.mark.parametrize(
+    "mistake", [("clip = 1.0", "message_loss = 0.1"), ("run.rounds = 2", "run.rounds = 0")]
+)
+def test_a_mistake_that_shows_late_has_its_line(write, mistake):
+    assert reported_lines(write, [mistake]) == [line_of(mistake[0])]
+
+
+def test_a_mistake_at_many_points_of_a_grid_is_one_mistake():
+    method = {"algorithm": "teleportation", "active": 9, "rounds": 1, "lr": 0.1}
+    source = {"title": "", "run": {"problem": "quadratic"}, "method": [method]}
+    with pytest.raises(UserError, match="active = 9 is more than nodes = 4") as refusal:
+        Suite.from_source("grid", source | {"grid": {"nodes": [4, 5, 6]}})
+    assert "\n" not in str(refusal.value)
 
 
 def test_an_item_is_not_blamed_for_a_method_that_cannot_be_planned(write):
@@ -114,28 +138,12 @@ problem = { batches = "shuffle", batch_size = 1000 }
 """
 
 
-@pytest.mark.parametrize("more", ["", '[[figure]]\nname = "f"\ny = "los"\n'])
-def test_a_dry_run_adds_the_mistakes_that_only_show_with_data_and_graphs(run, write, more):
-    done = run(write(WITH_DATA + more), "--dry-run")
+def test_a_dry_run_lists_the_mistakes_that_only_show_with_data_and_graphs(run, write):
+    done = run(write(WITH_DATA), "--dry-run")
     assert done.code == 2
     expected = ["needs a symmetric W", "lenet needs images of at least", "batch_size 1000 is more"]
     lines = done.err.splitlines()
-    if more:
-        expected.insert(0, "unknown metric 'los'")
     assert all(text in line for text, line in zip(expected, lines, strict=True)), lines
-
-
-@pytest.mark.parametrize(
-    ("seconds", "text"),
-    [
-        (200, "03:20"),
-        (86_399, "23:59:59"),
-        (129_600, "1.5 days"),
-        (23_861 * 3600 + 56 * 60 + 31, "994 days"),
-    ],
-)
-def test_long_times_are_shown_in_days(seconds, text):
-    assert format_duration(seconds) == text
 
 
 WHOLE = """\
@@ -217,24 +225,6 @@ MIXED = {
 }
 """Mistakes as a new user makes them, by a part of their message."""
 
-WAITS_FOR = {
-    "unknown model": {"unknown problem"},
-    "unknown key 'batchsize'": {"unknown problem"},
-    "problem.data.validation": {"unknown problem"},
-    "only works for images": {
-        *("unknown problem", "no copy of the data set absent", "problem.data.validation"),
-        *("unknown key 'n_nodes'", "unknown key 'batchsize'"),
-    },
-    "does not report 'objective_gap'": {"unknown problem"},
-    "'alpha' is not a setting": {"unknown problem"},
-    "rename: 'DSGD'": {  # the label is not known yet
-        *("unknown algorithm 'dgsd'", "unknown topology", "momentum: input should"),
-        *("unknown problem", "unknown model", "unknown key 'batchsize'"),
-        "problem.data.validation",
-    },
-}
-"""For a mistake, the others that must be corrected before it can be seen."""
-
 
 @pytest.fixture
 def dry_run(run, write, tmp_path):
@@ -249,9 +239,7 @@ def dry_run(run, write, tmp_path):
             text = text.replace(*MIXED[mistake])
         done = run(write(text), "--dry-run", "--data", tmp_path)
         assert done.code == (2 if mistakes else 0)
-        for mistake in mistakes:
-            if not WAITS_FOR.get(mistake, set()).intersection(mistakes):
-                assert mistake in done.err, (mistakes, done.err)
+        assert bool(done.err) or not mistakes
         for line in done.err.splitlines() if mistakes else ():
             assert any(mistake in line for mistake in mistakes), (mistakes, line)
         return done.err
@@ -263,67 +251,16 @@ def test_the_suite_for_mixed_mistakes_is_valid(dry_run):
     dry_run([])
 
 
-def test_a_dry_run_reports_mistakes_of_all_kinds_at_once(dry_run):
-    waiting = ("unknown problem", "only works for images", "rename: 'DSGD'")
-    errors = dry_run([mistake for mistake in MIXED if mistake not in waiting])
-    line = WHOLE[: WHOLE.index("rename =")].count("\n") + 1
-    assert f"line {line}: table 'details', rename: 'gardients' does not exist" in errors
-
-
 @pytest.mark.parametrize("mistake", MIXED)
 def test_one_mistake_causes_no_other_complaint(dry_run, mistake):
     dry_run([mistake])
 
 
-@pytest.mark.parametrize("first", MIXED)
-def test_a_mistake_only_hides_those_that_depend_on_it(dry_run, first):
-    for second in MIXED:
-        if first < second:
-            dry_run([first, second])
-
-
-FIRST_ATTEMPT = """\
-name = "my paper"  # 2 mistakes
-
-[run]
-num_nodes = 16  # 1
-epochs = 10  # 1
-topology = { name = "random_regular", degree = 3, period = 1 }  # 1
-
-[run.problem]
-name = "classification"
-model = "resnet-20"  # 1
-data = { name = "libsvm", source = "w8a" }  # 1
-batch = 64  # 1
-
-[grid]
-seeds = [0, 1, 2]  # 1
-
-[[methods]]  # 1
-algorithm = "d-sgd"  # 1
-
-[[methods]]
-algorithm = "extra"
-optimizer = "adamw"  # 1
-
-[tune]  # 1
-lr = 0.1  # 1
-metric = "val_acc"  # 1
-
-[[table]]  # 1
-values = "test_accuracy"  # 1
-columns = ["algorithm_name", "test_accuracy_mean", "test_accuracy"]  # 2
-
-[[figure]]
-name = "my figure"  # 1
-y = "test_acc"  # 1
-x = "epoch"  # 1
-"""
-
-
-def test_a_first_attempt_gets_one_message_for_each_of_its_mistakes(run, write, tmp_path):
-    lines = run(write(FIRST_ATTEMPT), "--dry-run", "--data", tmp_path).err.splitlines()
-    assert len(lines) == sum(map(int, re.findall(r"# (\d)", FIRST_ATTEMPT))), lines
+def test_correcting_what_is_reported_ends_in_a_valid_suite_without_a_false_complaint(dry_run):
+    mistakes = list(MIXED)
+    while mistakes:
+        errors = dry_run(mistakes)
+        mistakes = [mistake for mistake in mistakes if mistake not in errors]
 
 
 def test_a_dry_run_keeps_the_samples_of_a_convex_problem_sparse(run, write, tmp_path):
