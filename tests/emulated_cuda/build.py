@@ -42,16 +42,29 @@ def compile_library(source: str, name: str, compiler: str, *flags: str) -> Path:
     return unfinished.replace(library)
 
 
+def _compile_with_torch(name: str, *libraries: str) -> Path:
+    """Compile device/NAME.cpp to a library that loads these libraries of torch."""
+    source = f"// for torch {metadata.version('torch')}\n"
+    source += (HERE / "device" / f"{name}.cpp").read_text()
+    folder = _torch_folder()
+    flags = ["-std=c++20", "-w", f"-I{folder}/include", f"-L{folder}/lib"]
+    flags += [f"-Wl,--no-as-needed,-rpath,{folder}/lib", *(f"-l{each}" for each in libraries)]
+    return compile_library(source, f"{name}.so", "g++", *flags)
+
+
+def _torch_folder() -> Path:
+    return Path(metadata.distribution("torch").locate_file("torch"))
+
+
 @functools.cache
 def device_library() -> ctypes.PyDLL:
-    """Load device/device.cpp, which registers CUDA with torch's libraries."""
-    torch = metadata.distribution("torch")
-    folder = torch.locate_file("torch")
-    source = f"// for torch {torch.version}\n" + (HERE / "device" / "device.cpp").read_text()
-    flags = ["-std=c++20", "-w", f"-I{folder}/include", f"-L{folder}/lib"]
-    flags += [f"-Wl,-rpath,{folder}/lib", "-lc10", "-ltorch_cpu", "-ltorch_python"]
-    path = compile_library(source, "device.so", "g++", *flags)
-    return ctypes.PyDLL(str(path), ctypes.RTLD_GLOBAL)
+    """Load device/device.cpp, which registers the emulated CUDA with torch's libraries."""
+    folder = _torch_folder() / "lib"
+    if (folder / "libtorch_cuda.so").exists():
+        ctypes.CDLL(folder / "libtorch_cpu.so")  # before, so that it does register its kernels
+        ctypes.CDLL(_compile_with_torch("without_kernels", "torch_cuda"))
+    path = _compile_with_torch("device", "c10", "torch_cpu", "torch_python")
+    return ctypes.PyDLL(path, ctypes.RTLD_GLOBAL)
 
 
 @functools.cache

@@ -11,6 +11,9 @@ from types import ModuleType
 
 from emulated_cuda import build
 
+OVERRIDES = "torch._native.registry"
+"""The module that puts kernels in Python before some of CUDA's, which it needs as fallbacks."""
+
 
 @dataclass
 class ImportHook:
@@ -43,6 +46,11 @@ def install_at_import() -> None:
     # torch asks for CUDA's hooks while it is imported, and remembers the answer
     sys.meta_path.insert(0, ImportHook("torch", build.device_library, _install_device))
     sys.meta_path.insert(0, ImportHook("triton", build.driver_library, _install_driver))
+    sys.meta_path.insert(0, ImportHook(OVERRIDES, lambda: None, _drop_overrides))
+
+
+def _drop_overrides() -> None:
+    sys.modules[OVERRIDES]._register_all_overrides = lambda: None
 
 
 def _install_device() -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
-TORCH = "2.13"
+TORCH = "2.16"
 """The release of torch against whose private headers and functions the emulator is written."""
 ACTIVE = "EMULATED_CUDA"
 """An environment variable that is set in all processes with the emulated device."""
@@ -27,10 +27,10 @@ def missing_requirement() -> str | None:
         torch, triton = metadata.version("torch"), metadata.version("triton")
     except metadata.PackageNotFoundError as error:
         return f"the emulator needs the package {error.name}"
-    if not (torch.startswith(f"{TORCH}.") and torch.endswith("+cpu")):
-        return f"the emulator needs the CPU build of torch {TORCH}, got {torch}"
-    if not (3, 6) <= _release(triton) <= (3, 9):
-        return f"the emulator knows the PTX of Triton 3.6 to 3.9, got {triton}"
+    if not torch.startswith(f"{TORCH}."):
+        return f"the emulator needs torch {TORCH}, got {torch}"
+    if _release(triton) != (3, 9):
+        return f"the emulator knows the PTX of Triton 3.9, got {triton}"
     if not (shutil.which("gcc") and shutil.which("g++")):
         return "the emulator needs gcc and g++"
     if _release(subprocess.check_output(["gcc", "-dumpfullversion"], text=True)) < (12, 0):

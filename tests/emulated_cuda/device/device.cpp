@@ -1,4 +1,4 @@
-// The parts of a CUDA backend that the CPU build of torch lacks: an allocator, a device guard,
+// The parts of a CUDA backend that need a GPU, replaced for torch: an allocator, a device guard,
 // generators and hooks. Tensors get the real device type and dispatch key of CUDA, and their values
 // lie in host memory. The functions at the end are called from Python, through ctypes.
 #include <ATen/CPUGeneratorImpl.h>
@@ -127,7 +127,7 @@ struct CUDAHooks : CUDAHooksInterface {
     return make_generator<EmulatedGenerator>(index);
   }
 };
-REGISTER_CUDA_HOOKS(CUDAHooks);
+C10_REGISTER_CLASS_WITH_PRIORITY(CUDAHooksRegistry, CUDAHooks, REGISTRY_PREFERRED, CUDAHooks);
 }  // namespace at
 
 // CUDA's choice for float32: the memory-efficient kernel (attention.py) if the shapes allow it.

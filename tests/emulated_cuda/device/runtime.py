@@ -18,7 +18,7 @@ CACHE_BYTES = (4 if CAPABILITY == (7, 5) else 50) * 2**20
 
 
 def install() -> None:
-    """Replace the functions that need the CUDA build of torch."""
+    """Replace the functions that need CUDA's driver."""
     properties = SimpleNamespace(
         name=NAME,
         major=CAPABILITY[0],
@@ -61,6 +61,9 @@ def install() -> None:
         mem_get_info=lambda *_, **__: (MEMORY_BYTES - memory.allocated_bytes.value, MEMORY_BYTES),
         empty_cache=lambda: None,
     )
+    # this module has imported the originals by name
+    torch.cuda.random.device_count = torch.cuda.device_count
+    torch.cuda.random.current_device = torch.cuda.current_device
     torch._C._cuda_getCurrentRawStream = lambda _: 0
     torch.UntypedStorage.clone = _clone_storage
 
