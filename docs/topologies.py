@@ -23,8 +23,8 @@ from teleport_bench.core.registry import TOPOLOGIES, Choice, of_this_package
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.report.style import BLUE, GREY, VERMILION
 from teleport_bench.topologies import AnyTopology, topology
-from teleport_bench.topologies.fixed import sides
 from teleport_kernels import Mixing
+from teleport_kernels.graphs.fixed import sides
 
 PAGE = Path(__file__).parent / "reference" / "topologies.md"
 FIGURE = Path(__file__).parent / "images" / "topologies.png"

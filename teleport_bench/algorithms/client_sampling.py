@@ -20,13 +20,13 @@ from teleport_bench.core.seeds import BLOCK, generator
 from teleport_bench.topologies import AnyTopology, RandomTopology
 from teleport_bench.topologies.means import Mean
 from teleport_bench.topologies.rounds import (
-    MAX_ENTRIES,
     Block,
     block_of_entries,
     block_of_matrices,
     with_diagonal,
 )
 from teleport_kernels import Mixing
+from teleport_kernels.graphs.checks import MAX_ENTRIES
 
 DENSE = 32
 """Of a graph with more entries per node, only the links of each round's sample are ever stacked."""

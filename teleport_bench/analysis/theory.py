@@ -29,9 +29,9 @@ from teleport_bench.core.errors import ComponentError, UserError
 from teleport_bench.core.registry import TOPOLOGIES, Choice, component_cache
 from teleport_bench.spec.theory import ONES, Constants
 from teleport_bench.topologies import Topology, topology
-from teleport_bench.topologies.fixed import sides
 from teleport_bench.topologies.rounds import Consensus, best_window
 from teleport_kernels import Mixing
+from teleport_kernels.graphs.fixed import sides
 
 Floats = NDArray[np.float64]
 

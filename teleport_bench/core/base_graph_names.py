@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from teleport_bench.core.errors import UserError, brief
+from teleport_kernels.graphs.base_names import base_degree
 
-NAME = re.compile(r"base-([1-9][0-9]{0,8})")
 ATTEMPT = re.compile(r"base-.*|base[_ ]?[0-9]+", re.IGNORECASE)
 """What was probably meant as such a name, and so gets its own error message."""
 
@@ -21,13 +21,12 @@ def spell_out(choice: Mapping[str, Any]) -> dict[str, Any] | None:
     name = choice["name"]
     if not ATTEMPT.fullmatch(name):
         return None
-    match = NAME.fullmatch(name)
-    if not match or int(match[1]) < 2:
+    degree = base_degree(name)
+    if degree is None:
         raise UserError(
             f"unknown topology {brief(name)}: a base graph is named base-N with an integer N of at "
             'least 2, as in "base-2", and has degree N - 1'
         )
-    degree = int(match[1]) - 1
     if choice.get("degree", degree) != degree:
         raise UserError(
             f"the topology '{name}' has degree {degree}, got degree {brief(choice['degree'])}: "

@@ -1,23 +1,22 @@
-"""Graphs of a fixed shape, such as the ring and the torus."""
+"""Graphs of a fixed shape, such as the ring and the torus. The kernels build most of them."""
 
-import math
 from typing import Annotated
 
-import numpy as np
 from pydantic import Field, PositiveInt
 
 from teleport_bench.core.absent import Absent
 from teleport_bench.core.registry import TOPOLOGIES
 from teleport_bench.topologies.means import complete_mixing
 from teleport_bench.topologies.rounds import (
+    FROM_ARRAYS,
     FROM_PAIRS,
     Topology,
     check_size,
-    circulant,
     metropolis_hastings,
     static,
 )
 from teleport_kernels import Mixing
+from teleport_kernels.graphs import fixed
 
 Weight = Annotated[float, Field(gt=0, lt=1)]
 
@@ -31,12 +30,8 @@ def ring(n_nodes: int, *, self_weight: Annotated[Weight | None, Absent(None)] = 
         self_weight: Another weight of a node's own value. Its neighbours share the rest equally.
             From 1/2 on, W has no negative eigenvalue.
     """
-    W = circulant(n_nodes, [-1, 1])
-    if self_weight is None or n_nodes == 1:
-        return static(W)
-    neighbour_weight = (1 - self_weight) / min(2, n_nodes - 1)
-    weights = np.where(W.rows == W.indices, self_weight, neighbour_weight)
-    return static(Mixing.from_edges(n_nodes, W.rows, W.indices, weights))
+    check_size(n_nodes, 3 * n_nodes, FROM_ARRAYS)
+    return Topology(fixed.ring(n_nodes, self_weight=self_weight))
 
 
 @TOPOLOGIES.register("one_peer_ring")
@@ -49,21 +44,15 @@ def one_peer_ring(n_nodes: int) -> Topology:
 
     Source: the name is from Wang et al. 2025, "From promise to practice".
     """
-    if n_nodes <= 2:
-        return static(circulant(n_nodes, [-1, 1]))
     check_size(n_nodes, 6 * n_nodes, FROM_PAIRS)
-    links = [(i, (i + 1) % n_nodes) for i in range(n_nodes)]
-    matchings = [links[::2], links[1::2]]
-    if n_nodes % 2:
-        matchings.append([matchings[0].pop()])
-    return Topology([metropolis_hastings(n_nodes, pairs) for pairs in matchings])
+    return Topology(fixed.one_peer_ring(n_nodes))
 
 
 @TOPOLOGIES.register("chain")
 def chain(n_nodes: int) -> Topology:
     """A line: node i is linked to i + 1; weights 1/3 (Metropolis-Hastings)."""
     check_size(n_nodes, 3 * n_nodes, FROM_PAIRS)
-    return static(metropolis_hastings(n_nodes, ((i, i + 1) for i in range(n_nodes - 1))))
+    return Topology(fixed.chain(n_nodes))
 
 
 @TOPOLOGIES.register("complete")
@@ -76,7 +65,7 @@ def complete(n_nodes: int) -> Topology:
 def star(n_nodes: int) -> Topology:
     """Node 0 is linked to all others; Metropolis-Hastings weights 1/n on the links."""
     check_size(n_nodes, 3 * n_nodes, FROM_PAIRS)
-    return static(metropolis_hastings(n_nodes, ((0, i) for i in range(1, n_nodes))))
+    return Topology(fixed.star(n_nodes))
 
 
 @TOPOLOGIES.register("tree")
@@ -125,10 +114,8 @@ def hypercube(n_nodes: int) -> Topology:
     If n is no power of two, the cube lacks the nodes from n on. It is still connected, and has
     Metropolis-Hastings weights.
     """
-    bits = _hop_lengths(n_nodes)
-    check_size(n_nodes, n_nodes * (1 + len(bits)), FROM_PAIRS)
-    links = ((i - bit, i) for i in range(n_nodes) for bit in bits if i & bit)
-    return static(metropolis_hastings(n_nodes, links))
+    check_size(n_nodes, n_nodes * (1 + len(fixed.hop_lengths(n_nodes))), FROM_PAIRS)
+    return Topology(fixed.hypercube(n_nodes))
 
 
 @TOPOLOGIES.register("grid")
@@ -138,10 +125,7 @@ def grid(n_nodes: int) -> Topology:
     Metropolis-Hastings weights. For a prime n it is the chain.
     """
     check_size(n_nodes, 5 * n_nodes, FROM_PAIRS)
-    _, width = sides(n_nodes)
-    across = ((i, i + 1) for i in range(n_nodes) if (i + 1) % width)
-    down = ((i, i + width) for i in range(n_nodes - width))
-    return static(metropolis_hastings(n_nodes, (*across, *down)))
+    return Topology(fixed.grid(n_nodes))
 
 
 @TOPOLOGIES.register("torus")
@@ -152,31 +136,14 @@ def torus(n_nodes: int) -> Topology:
     Metropolis-Hastings weights. For a prime n the torus is the ring.
     """
     check_size(n_nodes, 5 * n_nodes, FROM_PAIRS)
-    height, width = sides(n_nodes)
-    edges = [
-        (row * width + column, neighbour)
-        for row in range(height)
-        for column in range(width)
-        for neighbour in ((row + 1) % height * width + column, row * width + (column + 1) % width)
-    ]
-    return static(metropolis_hastings(n_nodes, edges))
-
-
-def sides(n: int) -> tuple[int, int]:
-    """Return a <= b with a x b = n, as close to each other as n allows."""
-    a = next(d for d in range(math.isqrt(n), 0, -1) if n % d == 0)
-    return a, n // a
-
-
-def _hop_lengths(n: int) -> list[int]:
-    """Return the powers of two below n: 1, 2, 4, ..."""
-    return [2**j for j in range((n - 1).bit_length())]
+    return Topology(fixed.torus(n_nodes))
 
 
 @TOPOLOGIES.register("exponential")
 def exponential(n_nodes: int) -> Topology:
     """Directed: node i receives from i + 1, i + 2, i + 4, ..; weights 1/(ceil(log2 n) + 1)."""
-    return static(circulant(n_nodes, _hop_lengths(n_nodes)))
+    check_size(n_nodes, n_nodes * (1 + len(fixed.hop_lengths(n_nodes))), FROM_ARRAYS)
+    return Topology(fixed.exponential(n_nodes))
 
 
 @TOPOLOGIES.register("one_peer_exponential")
@@ -185,4 +152,5 @@ def one_peer_exponential(n_nodes: int) -> Topology:
 
     Consensus is exact after one period if n is a power of two.
     """
-    return Topology([circulant(n_nodes, [hop]) for hop in _hop_lengths(n_nodes) or [0]])
+    check_size(n_nodes, 2 * n_nodes, FROM_ARRAYS)
+    return Topology(fixed.one_peer_exponential(n_nodes))

@@ -1,0 +1,1 @@
+"""The graphs that have names, as the matrices of a period. The simulator uses them too."""
