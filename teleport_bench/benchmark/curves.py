@@ -58,7 +58,7 @@ def curve_picture(standings: Standings, look: StyleSpec = PLAIN) -> Drawing | No
         handles = [
             Line2D([], [], label=e.label, **s.line) for s, e in zip(styles, entries, strict=True)
         ]
-        star = SCORE_MARK | {"color": "grey", "linestyle": ""}
+        star: dict[str, Any] = SCORE_MARK | {"color": "grey", "linestyle": ""}
         handles.append(Line2D([], [], label="after the final average", **star))
         forms = render(figure, None, look, handles)
     points = [{"method": entry.label} | point for entry in entries for point in entry.curve]

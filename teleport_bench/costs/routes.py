@@ -61,7 +61,7 @@ class Routes:
         self._is_timed = seconds is not None
         self._remoteness: NDArray[Any] = self.depth
         """Entry (j, i) is the time, or else the number of links, from node i to node j."""
-        self._order = np.arange(n)
+        self._order: Ints = np.arange(n)
         """The nodes in the order that breaks ties. `_links` has them in this order."""
         if seconds is None:
             W = graph.mixing(0)

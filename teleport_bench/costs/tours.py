@@ -26,7 +26,7 @@ def find_ring(neighbours: Sequence[Ints]) -> Ints | None:
     place = np.where(np.arange(n) == 0, 0, -1)
     length = 1
     for luck in generator(0, "ring_of_links").random(ROTATIONS * n).tolist():
-        near = neighbours[path[length - 1]]
+        near = neighbours[int(path[length - 1])]
         if length == n and path[0] in near:
             return path
         new = near[place[near] < 0]

@@ -117,14 +117,14 @@ class ServerMean:
         if self._answer is None:
             return self._row[:0]
         (answer,) = self._answer()
-        is_target = self._target == self._wire.rank
+        is_target = torch.from_numpy(self._target == self._wire.rank)
         if self._passes_on:
             return self._mix(answer)[is_target]
         return answer.expand(int(is_target.sum()), -1).contiguous()
 
     def _serve(self, own_messages: Tensor) -> Tensor:
         """Collect the messages and answer them; return the result of process 0."""
-        senders = self._source[self._read]
+        senders = torch.from_numpy(self._source[self._read])
         messages = self._empty_messages(len(senders))
         messages[senders == HOST] = own_messages
         for process, receive in self._uploads.items():
@@ -134,7 +134,7 @@ class ServerMean:
         for process in _others(self._target):
             answer = messages if self._passes_on else mixed[self._results_for(process)]
             send(self._wire, process, self._tag, answer)
-        return mixed[self._target == HOST]
+        return mixed[torch.from_numpy(self._target == HOST)]
 
     def _mix(self, messages: Tensor) -> Tensor:
         """Compute W x, (k, parameters), from the messages of all models that it reads."""

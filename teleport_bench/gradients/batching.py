@@ -91,7 +91,7 @@ class _AllRows(torch.autograd.Function):
 def _of_all_rows(function: Function, *tensors: Tensor) -> Any:
     """Inside `vmap`, call a function once on the tensors of all models, bypassing the batching."""
     if any(map(is_batchedtensor, tensors)):
-        return _AllRows.apply(function, *tensors)  # type: ignore[no-untyped-call]
+        return _AllRows.apply(function, *tensors)
     # a frozen layer, on inputs that all models share
     result = function(*(t[None] for t in tensors))
     return result[0] if isinstance(result, Tensor) else tuple(t[0] for t in result)

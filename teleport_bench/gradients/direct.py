@@ -73,7 +73,7 @@ def _linear(
     is_usual = bias is None or bias.shape == weight.shape[:1]
     if id(weight) not in places or not is_usual or torch.is_autocast_enabled("cpu"):
         return F.linear(input, weight, bias)
-    y: Tensor = _Linear.apply(input, weight, bias, places[id(weight)])  # type: ignore[no-untyped-call]
+    y: Tensor = _Linear.apply(input, weight, bias, places[id(weight)])
     return y
 
 

@@ -226,8 +226,9 @@ class Vmap(Loop):
         losses = x.new_empty(len(x))
         gradients = torch.empty_like(x) if out is None else out
         for part in (slice(a, a + rows) for a in range(0, len(x), rows)):
-            data: tuple[Statistics, Tree, Tree] = (statistics or {}, inputs, targets)
-            data = tree_map(operator.itemgetter(part), data)
+            data: tuple[Statistics, Tree, Tree] = tree_map(
+                operator.itemgetter(part), (statistics or {}, inputs, targets)
+            )
             draws = self._drawing(x[part], seeds[part])
             losses[part], gradients[part] = self._at_once(
                 loss, x[part], *data, draws, training=True

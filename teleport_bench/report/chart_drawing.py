@@ -126,7 +126,8 @@ def _draw_points(ax: Axes, line: Line, style: Style, shift: float) -> None:
     shifted = ax.transData + ScaledTranslation(shift / 72, 0, figure.dpi_scale_trans)
     path = np.insert(np.array([line.x, line.y], float), [*line.breaks], math.nan, axis=1)
     # Each point gets its marker together with its bar.
-    artists: list[Any] = ax.plot(*path, **style.line | {"marker": ""})
+    unmarked: dict[str, Any] = style.line | {"marker": ""}
+    artists: list[Any] = ax.plot(*path, **unmarked)
     for x, y, low, high in zip(line.x, line.y, line.low, line.high, strict=True):
         if low is not None and high is not None:
             # The mean of equal values may be rounded to just beyond them.

@@ -261,7 +261,8 @@ class Objective:
         if len(x) > MAX_FALLBACK:
             return x
         null_space = self._solve_scaled(self._hessian(origin), origin)[1]
-        return x - null_space @ (null_space.T @ x)
+        unseen: Floats = null_space @ (null_space.T @ x)
+        return x - unseen
 
     @staticmethod
     def _solve_scaled(hessian: Floats, gradient: Floats) -> tuple[Floats, Floats]:
