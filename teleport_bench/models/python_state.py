@@ -82,7 +82,8 @@ CALLED_BY_TORCH = frozenset(("forward", "backward", "setup_context", "vmap"))
 UNUSED_MEMBERS = frozenset(
     (
         *("__init__", "__repr__", "__str__", "__getstate__", "__setstate__", "__deepcopy__"),
-        *("__annotations__", "__annotate_func__", "__dataclass_fields__", "__dataclass_params__"),
+        *("__annotations__", "__annotations_cache__", "__annotate_func__"),
+        *("__dataclass_fields__", "__dataclass_params__"),
         *("__doc__", "__orig_bases__", "__parameters__", "__static_attributes__", "_abc_impl"),
         *("__eq__", "__hash__", "__match_args__", "__post_init__", "__replace__"),  # of dataclasses
     )
