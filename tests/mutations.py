@@ -112,8 +112,8 @@ MUTATIONS = [
     Mutation(
         "neighbours in descending order",
         f"{TRITON}/sums.py",
-        "total = total + times(factors[u][:, None], values[u].to(ACC))",
-        "total += times(factors[UNROLL - 1 - u][:, None], values[UNROLL - 1 - u].to(ACC))",
+        "total = total + factors[u][:, None] * values[u].to(ACC)",
+        "total += factors[UNROLL - 1 - u][:, None] * values[UNROLL - 1 - u].to(ACC)",
         GOSSIP,
     ),
     Mutation(
@@ -175,8 +175,8 @@ MUTATIONS = [
     Mutation(
         "the step takes the momentum of the round before",
         f"{TRITON}/step.py",
-        "d = d + times(beta, m) if NESTEROV else m",
-        "d = d + times(beta, m) if NESTEROV else momentum.to(y.dtype)",
+        "d = d + beta * m if NESTEROV else m",
+        "d = d + beta * m if NESTEROV else momentum.to(y.dtype)",
         STEP,
     ),
     Mutation(
@@ -324,7 +324,7 @@ MUTATIONS = [
     Mutation(
         "differences of products",
         f"{TRITON}/differences.py",
-        "total + times(w, v - own)",
+        "total + w * (v - own)",
         "total + (w * v - w * own)",
         DIFFERENCES,
     ),

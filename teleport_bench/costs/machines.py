@@ -361,7 +361,9 @@ class Machines:
         if self._preferred is None:
             return np.ones(len(senders))
         key = senders * n + phase.receivers
-        is_preferred: NDArray[np.bool_] = self._preferred[np.searchsorted(self._preferred, key)] == key
+        is_preferred: NDArray[np.bool_] = (
+            self._preferred[np.searchsorted(self._preferred, key)] == key
+        )
         return np.where(is_preferred, 1.0, self.network.tau)
 
     @functools.cached_property

@@ -61,11 +61,11 @@ class Routes:
         self._is_timed = seconds is not None
         self._remoteness: NDArray[Any] = self.depth
         """Entry (j, i) is the time, or else the number of links, from node i to node j."""
-        self._order: Ints = np.arange(n)
+        self._order = np.arange(n)
         """The nodes in the order that breaks ties. `_links` has them in this order."""
         if seconds is None:
             W = graph.mixing(0)
-            pairs = W.rows.int().numpy(), W.indices.int().numpy()  # SciPy 1.13 needs 32 bits
+            pairs = W.rows.numpy(), W.indices.numpy()
             self._links = csr_array((np.ones(W.nnz), pairs), (n, n))
         else:
             senders, receivers = linked_pairs(graph)
@@ -101,7 +101,8 @@ class Routes:
     def central_nodes(self, nodes: Ints) -> Ints:
         """Return the roots that a tree of some nodes may have: those that all reach first."""
         slowest = self._remoteness[:, nodes].max(1)[self._order]
-        return self._order[np.argsort(slowest, kind="stable")[: N_ROOTS if self._is_timed else 1]]
+        ranked: Ints = self._order[np.argsort(slowest, kind="stable")]
+        return ranked[: N_ROOTS if self._is_timed else 1]
 
     def next_nodes(self, nodes: Ints, targets: Ints | int) -> Ints:
         """Return the neighbours to which some nodes pass their messages for these targets."""

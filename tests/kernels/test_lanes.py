@@ -8,12 +8,10 @@ import json
 import os
 import subprocess
 import sys
-from importlib import metadata
 from pathlib import Path
 from typing import Any
 
 import handful
-import numpy as np
 import pytest
 import torch
 from forked import call_in_a_process
@@ -23,11 +21,6 @@ from teleport_kernels.catalog import OPS
 HERE = Path(__file__).parent
 HAS_TRITON = importlib.util.find_spec("triton") is not None
 needs_triton = pytest.mark.skipif(not HAS_TRITON, reason="the package triton is missing")
-TRITON = tuple(map(int, metadata.version("triton").split(".")[:2])) if HAS_TRITON else (0, 0)
-needs_interpreter = pytest.mark.skipif(
-    TRITON < (3, 7) and np.lib.NumpyVersion(np.__version__) >= "2.4.0",
-    reason="the interpreter of Triton before 3.7 needs NumPy before 2.4",
-)
 needs_gpu = pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device")
 
 LANES = {
@@ -64,7 +57,7 @@ def in_a_process(
     [
         "cpu without a compiler",
         "reference",
-        pytest.param("interpreter", marks=[needs_triton, needs_interpreter]),
+        pytest.param("interpreter", marks=needs_triton),
         pytest.param("cuda", marks=[pytest.mark.gpu, needs_triton, needs_gpu]),
     ],
 )
@@ -89,7 +82,6 @@ def mix_in_the_interpreter() -> None:
 
 
 @needs_triton
-@needs_interpreter
 def test_a_handful_of_mixes_has_the_reference_s_bits_in_triton() -> None:
     call_in_a_process(mix_in_the_interpreter)
 
@@ -118,8 +110,7 @@ def test_every_kernel_compiles_to_the_required_machine_code(target: str) -> None
 def check(row: dict[str, Any]) -> None:
     """Check the machine code of a kernel against the requirements of the design."""
     assert row["wide"] >= row["row_accesses"], f"rows are not read 16 bytes at a time: {row}"
-    if TRITON > (3, 5):  # whose older assembler spills two of them on A100, once
-        assert row["spills"] == 0, f"registers spill to memory: {row}"
+    assert row["spills"] == 0, f"registers spill to memory: {row}"
     stepping = row.get("stepping", False)  # as rows are read
     most_registers = 255 if stepping else 128
     if (row["target"], row["op"]) == ("gfx942", "sgd_mix") and row["graph"].startswith("complete"):
@@ -140,9 +131,6 @@ def check(row: dict[str, Any]) -> None:
             most *= 1.7 if row["target"] == "sm_120" else 1.6
         if row["graph"] == "1 complete 1" and row["dtype"] in ("bf16", "fp16"):
             most += 1  # a single node bears the whole cost of the loop
-        kernel = (row["op"], row["dtype"], row["graph"])
-        if TRITON < (3, 9) and kernel == ("gossip_mix", "bf16", "complete 1024"):
-            most = 6.2  # Triton 3.8, of torch 2.14, needs 6.2 on A100 and 6.0 on H100
         assert row["each"] <= most, f"too much is computed: {row}"
     if row["op"] != "consensus" or row["target"] != "gfx942":  # AMD divides by multiply-adds
         assert row["fused"] == 0, f"a multiply-add rounds once: {row}"

@@ -326,7 +326,7 @@ def test_a_copy_of_a_spec_has_the_id_of_its_own_settings():
 
 def test_help_shows_the_names_and_defaults_of_settings():
     first, *_ = re.split(r"\n \| *\n", pydoc.plain(pydoc.render_doc(RunSpec)))
-    first = re.sub(r"\n \| +", " ", first)  # Python 3.13 has a line for each argument
+    first = re.sub(r"\n \| +", " ", first)  # it has a line for each argument
     assert "algorithm, nodes, active=None" in first
     assert "topology='ring'" in first
     assert len(first) < 700
