@@ -298,7 +298,10 @@ def restored(request: pytest.FixtureRequest) -> Iterator[None]:
     tables = [(table, dict(table)) for table in (METRICS, MEASURES, plugins.LOADED)]
     replaceable = set(METRICS._replaceable)
     modules = set(sys.modules)
+    folders = [*sys.path]
     yield
+    if plugins.LOADED:  # each has added its folder
+        sys.path[:] = [folder for folder in sys.path if folder in folders]
     if any(kind.entries() != entries for kind, entries in components):
         for kind, entries in components:
             kind.restore(entries)

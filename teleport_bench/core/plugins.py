@@ -7,14 +7,14 @@ a record never executes one.
 from __future__ import annotations
 
 import hashlib
+import importlib.util
 import sys
 import traceback
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from importlib.metadata import EntryPoint, entry_points
 from pathlib import Path
-from types import ModuleType
 
 from teleport_bench.core.errors import UserError, summarise_error
 from teleport_bench.core.files import read_limited
@@ -69,10 +69,11 @@ def load_file(path: Path, registering: Registering) -> None:
             "start again if you have edited the file"
         )
     load_installed(registering)
-    module = ModuleType(MODULE_PREFIX + path.name)
-    module.__file__ = str(path)
+    spec = importlib.util.spec_from_file_location(MODULE_PREFIX + path.name, path.absolute())
+    assert spec  # it is a Python file
+    module = importlib.util.module_from_spec(spec)
     try:
-        with registering() as names:
+        with _importing_from(path.resolve().parent), registering() as names:
             source = compile(content, str(path), "exec", dont_inherit=True)
             sys.modules[module.__name__] = module  # dataclasses and type hints look there
             exec(source, module.__dict__)
@@ -87,6 +88,23 @@ def load_file(path: Path, registering: Registering) -> None:
         )
     LOADED[path.name] = Plugin(version, frozenset(names))
     versions_of_imports([module.__name__])  # hashes its modules before anybody can edit them
+
+
+@contextmanager
+def _importing_from(folder: Path) -> Iterator[None]:
+    """Let a plugin import the modules beside it, as a script can.
+
+    Afterwards the folder comes last, for imports inside functions. It must not go on hiding the
+    libraries that this package imports later.
+    """
+    sys.path.insert(0, str(folder))
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the plugin has changed the path itself
+            sys.path.remove(str(folder))
+        if str(folder) not in sys.path:
+            sys.path.append(str(folder))
 
 
 def load_installed(registering: Registering) -> None:
