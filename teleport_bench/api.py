@@ -31,9 +31,11 @@ from teleport_bench.execution.work_units import Setup
 from teleport_bench.record import Store
 from teleport_bench.record.schema import Keep, check_keep
 from teleport_bench.report import folders
+from teleport_bench.report.file_names import files_of_results
 from teleport_bench.report.folders import place_of
 from teleport_bench.report.loaded_results import LoadedResults, load_results
-from teleport_bench.report.ownership import files_of_results, refuse_foreign
+from teleport_bench.report.ownership import refuse_foreign
+from teleport_bench.report.stored_reports import Report
 from teleport_bench.report.table_checks import check_tables
 from teleport_bench.suite.keys import Scale
 from teleport_bench.suite.suite import Suite, suite_of_dict
@@ -104,7 +106,7 @@ def run_suite(
         check_tables(suite)
     suite = folders.with_stored_ids(suite.renewed(), Path(out) / suite.name)
     folder, folder_note = place_of(suite, Path(out) / suite.name)
-    refuse_foreign(folder, files_of_results(suite))
+    refuse_foreign(folder, Report.SUITE, files_of_results(suite))
     if folder_note:
         print(f"{suite.name}: {folder_note}", file=sys.stderr)
     for note in suite.notes():

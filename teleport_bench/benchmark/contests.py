@@ -12,7 +12,7 @@ from teleport_bench.analysis.outdated import note_changed_data
 from teleport_bench.benchmark.contestants import Contestant, assignments
 from teleport_bench.benchmark.entries import Entry, baselines, entries_of, is_tuned_less
 from teleport_bench.benchmark.own_tasks import OwnTask
-from teleport_bench.benchmark.ranking import Ranking, files_of_ranking
+from teleport_bench.benchmark.ranking import Ranking
 from teleport_bench.benchmark.ranks import Standings
 from teleport_bench.benchmark.rules import check_rules
 from teleport_bench.benchmark.tables import SPACE_REMEDY
@@ -21,10 +21,11 @@ from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.execution.suites import check_runs
 from teleport_bench.record.store import SUITE_FILE
-from teleport_bench.report import folders
+from teleport_bench.report import folders, overview, ownership
 from teleport_bench.report.drawing import PLAIN
-from teleport_bench.report.ownership import refuse_foreign
+from teleport_bench.report.file_names import files_of_ranking
 from teleport_bench.report.results import Results, grouped
+from teleport_bench.report.stored_reports import Report
 from teleport_bench.spec.run import canonical
 from teleport_bench.suite.defaults import as_then
 from teleport_bench.suite.styles import StyleSpec
@@ -118,7 +119,8 @@ def plan_contests(
     for task in tasks:
         if task.name in [f"settings-{name}" for name in contestants]:
             raise UserError(f"the name '{task.name}' is taken by a table: rename the task")
-    refuse_foreign(out, files_of_ranking(tasks, contestants))
+    names = files_of_ranking([task.name for task in tasks], contestants)
+    ownership.refuse_foreign(out, Report.RANKING, names)
     of_baselines: dict[Task, Contest] = {}
     for task in tasks:
         if isinstance(task, OwnTask):
@@ -239,5 +241,6 @@ def rank_contests(results: Sequence[Outcome], out: Path, look: StyleSpec = PLAIN
             taken.add(labels[entry.key])
         entries[task].append(dataclasses.replace(entry, label=labels[entry.key], is_baseline=False))
     ranking = Ranking([Standings.of(task, of_task) for task, of_task in entries.items()], look)
-    folders.write(out, ranking.files(), folders.earlier_files(out))
+    ownership.write(out, Report.RANKING, ranking.files(), is_whole=True)
+    overview.renew(out)
     return ranking

@@ -13,7 +13,8 @@ from teleport_bench.benchmark.noise_floor import notes_on_floor
 from teleport_bench.benchmark.ranking import Ranking
 from teleport_bench.benchmark.ranks import Standings, without_case_studies
 from teleport_bench.benchmark.stored_baselines import all_entries
-from teleport_bench.benchmark.tasks import BASELINES, all_tasks
+from teleport_bench.benchmark.tasks import all_tasks
+from teleport_bench.report.file_names import BASELINES
 from teleport_bench.report.table import Table, markdown
 
 RULES = "../../docs/results/rules.md"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import pandas as pd
@@ -14,10 +14,9 @@ from teleport_bench.benchmark.findings import as_html, findings, overview_table
 from teleport_bench.benchmark.own_tasks import OwnTask
 from teleport_bench.benchmark.picture import rank_picture
 from teleport_bench.benchmark.ranks import Standings, mean_ranks
-from teleport_bench.benchmark.tasks import Task
 from teleport_bench.report.build import template
 from teleport_bench.report.drawing import PLAIN, Drawing
-from teleport_bench.report.ownership import PAGE, files_of
+from teleport_bench.report.file_names import PAGE
 from teleport_bench.report.page_data import with_data
 from teleport_bench.report.ranks import Place
 from teleport_bench.report.table import Table, in_prose, listed
@@ -146,16 +145,6 @@ class Ranking:
     def labels(self) -> list[str]:
         """The labels of all methods, by their mean rank."""
         return [*mean_ranks(self.standings)]
-
-
-def files_of_ranking(tasks: Sequence[Task], methods: Iterable[str]) -> Iterator[str]:
-    """Yield the paths that `Ranking.files` may have for these tasks and names of methods."""
-    yield PAGE
-    of_methods = [f"settings-{name}" for name in methods]
-    for name in ("places", "scores", "tasks", *of_methods, *(task.name for task in tasks)):
-        yield from files_of("table", name)
-    for name in ("ranks", *(f"curves-{task.name}" for task in tasks)):
-        yield from files_of("figure", name)
 
 
 def _range_of(place: Place | None) -> dict[str, int]:

@@ -13,10 +13,12 @@ from typing import get_args
 from teleport_bench.benchmark.contestants import Contestant
 from teleport_bench.benchmark.contests import Contest, suite_of
 from teleport_bench.benchmark.entries import Entry, entries_of, read_entries, to_json
-from teleport_bench.benchmark.tasks import BASELINES, Task, all_tasks
+from teleport_bench.benchmark.tasks import Task, all_tasks
 from teleport_bench.record.store import SUITE_FILE
-from teleport_bench.report import folders
+from teleport_bench.report import folders, ownership
+from teleport_bench.report.file_names import BASELINES
 from teleport_bench.report.results import Results
+from teleport_bench.report.stored_reports import Report
 from teleport_bench.search.keys import Simpler, Simplest
 
 
@@ -39,7 +41,8 @@ def all_entries(folder: Path) -> dict[Task, list[Entry]]:
 
 def store_entries(folder: Path, task: Task, new: Sequence[Entry]) -> None:
     """Add entries to a leaderboard's `BASELINES`, in place of earlier ones of the same methods."""
-    folders.write(folder, {BASELINES: to_json(_updated(stored_entries(folder), task, new))})
+    content = to_json(_updated(stored_entries(folder), task, new))
+    ownership.write(folder, Report.LEADERBOARD, {BASELINES: content})
 
 
 def _updated(

@@ -20,9 +20,6 @@ from teleport_bench.suite.suite import Suite
 GROUP = TASKS
 """The folder of the tasks among the suites, and of their results."""
 
-BASELINES = "baselines.json"
-"""The file in that folder of results with the settings and scores of the baselines."""
-
 PACKAGED_DATA = (None, "digits", "mnist5k")
 """The data sets that come with the installation; None is that of a synthetic problem."""
 

@@ -229,6 +229,7 @@ def theory(options: argparse.Namespace) -> int:
     # imported here, since they load matplotlib, which `list` and `env` do not need
     from teleport_bench.cli.report import show, write
     from teleport_bench.report.items.rates import build
+    from teleport_bench.report.stored_reports import Report
     from teleport_bench.spec.theory import TheorySpec
     from teleport_bench.suite.toml import SourceMap
 
@@ -236,7 +237,7 @@ def theory(options: argparse.Namespace) -> int:
     settings = {key: value for key, value in settings.items() if value is not None}
     spec = SourceMap("theory", "").validated(TheorySpec, settings)
     tables, files = build(spec)
-    write(options.out / "theory", files)
+    write(options.out / "theory", Report.THEORY, files)
     show(tables)
     print(f"\nTables and a figure: {options.out / 'theory'}")
     return OK

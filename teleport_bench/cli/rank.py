@@ -19,14 +19,13 @@ from teleport_bench.benchmark.contests import (
 )
 from teleport_bench.benchmark.entries import Entry
 from teleport_bench.benchmark.own_tasks import OwnTask, read_tasks
-from teleport_bench.benchmark.ranking import files_of_ranking
 from teleport_bench.benchmark.stored_baselines import (
     baseline_contest,
     missing_baselines,
     store_entries,
 )
 from teleport_bench.benchmark.summary import summaries, warnings_on
-from teleport_bench.benchmark.tasks import BASELINES, GROUP
+from teleport_bench.benchmark.tasks import GROUP
 from teleport_bench.cli import BAD_INPUT, OK, WAITING, execute, report, warn
 from teleport_bench.cli.side_by_side import run_side_by_side
 from teleport_bench.core import plugins
@@ -35,7 +34,9 @@ from teleport_bench.core.machine import cores
 from teleport_bench.execution.executors.choice import ExecutorChoice
 from teleport_bench.execution.suites import forget_changes
 from teleport_bench.execution.work_units import Setup
-from teleport_bench.report.ownership import PAGE, refuse_foreign
+from teleport_bench.report.file_names import PAGE, files_of_leaderboard
+from teleport_bench.report.ownership import refuse_foreign
+from teleport_bench.report.stored_reports import Report
 from teleport_bench.suite.styles import StyleSpec, given_style, users_style
 
 
@@ -98,8 +99,8 @@ def run_leaderboard(options: argparse.Namespace) -> int:
     setup.apply()
     folder = options.out / GROUP
     missing = missing_baselines(folder, everything=options.rerun)
-    of_ranking = files_of_ranking([task for task, _ in missing], ())
-    refuse_foreign(folder, [BASELINES, "README.md", "methods.md", *of_ranking])
+    names = files_of_leaderboard({task.name for task, _ in missing})
+    refuse_foreign(folder, Report.LEADERBOARD, names)
     code = OK
     for number, (task, contestant) in enumerate(missing, 1):
         entries = None

@@ -24,18 +24,17 @@ from teleport_bench.cli.report import show, write
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.execution.device import pick_device
 from teleport_bench.record.schema import digest_of
-from teleport_bench.report import benchmarks, folders
+from teleport_bench.report import benchmarks, ownership
 from teleport_bench.report.benchmarks import kernels as kernel_report
 from teleport_bench.report.benchmarks import rounds as round_report
-from teleport_bench.report.ownership import is_our_file, refuse_foreign
+from teleport_bench.report.file_names import FAILURES, OF_EVERY_BENCHMARK, parts_in
+from teleport_bench.report.stored_reports import Report
 from teleport_bench.suite.catalog import suites_folder
 
 PARTIAL = "-partial"
 """Ends the folder's name if only some cases were timed, so that they replace no whole report."""
 LEDGER = "ledger.jsonl"
 """The temporary file with the machine and the outcome of each case, which survives a crash."""
-FAILURES = "failures.jsonl"
-"""The file of a report with the machine and the cases that failed, if any did."""
 
 
 def kernels(options: argparse.Namespace) -> int:
@@ -131,8 +130,7 @@ def _refuse_foreign(
     }
     place = _place(benchmark, options.out, benchmarks.machine_name(machine) + PARTIAL * is_partial)
     # Which tables and figures there are depends on the cases that finish.
-    names = ["benchmark.json", "benchmark.csv", FAILURES, *folders.stray_files(place, {})]
-    refuse_foreign(place, names)
+    ownership.refuse_foreign(place, Report.BENCHMARK, [*OF_EVERY_BENCHMARK, *parts_in(place)])
 
 
 def _failures(ledger: Path, *, is_interrupted: bool) -> list[dict[str, Any]]:
@@ -148,11 +146,10 @@ def _failures(ledger: Path, *, is_interrupted: bool) -> list[dict[str, Any]]:
 
 def _keep_failures(place: Path, lines: Sequence[Mapping[str, Any]]) -> None:
     """Write the failures of a measurement into its folder, in place of those of an earlier one."""
-    refuse_foreign(place, [FAILURES])
-    with contextlib.suppress(OSError):  # writing the report explains what is wrong with the folder
-        (place / FAILURES).unlink()
+    ownership.discard(place, Report.BENCHMARK, FAILURES)
     if lines:
-        folders.write(place, {FAILURES: "".join(f"{json.dumps(x)}\n" for x in lines).encode()})
+        content = "".join(f"{json.dumps(line)}\n" for line in lines).encode()
+        ownership.write(place, Report.BENCHMARK, {FAILURES: content})
         warn(f"{counted(len(lines) - 1, 'benchmark')} failed: see {place / FAILURES}")
 
 
@@ -210,9 +207,8 @@ def _report(
     """Write and print the tables and figures of some measurements."""
     tables, files, machine = benchmarks.report(benchmark, paths)
     place = _place(benchmark, out, machine + PARTIAL * is_partial)
-    strays = folders.stray_files(place, files) if is_partial else ()
-    write(place, files, [name for name in strays if is_our_file(place, name)])
-    for other in sorted(place.glob("*.json")):
+    write(place, Report.BENCHMARK, files)
+    for other in sorted(place.glob("[!.]*.json")):
         if other.name not in files:
             warn(f"{other} does not belong to these tables")
     show(tables)

@@ -7,7 +7,8 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from teleport_bench.core.errors import UserError
-from teleport_bench.report import folders
+from teleport_bench.report import ownership
+from teleport_bench.report.stored_reports import Report
 
 
 class IncompleteReportError(UserError):
@@ -51,7 +52,7 @@ class Failures:
 
 @contextlib.contextmanager
 def keeping_the_rest(
-    folder: Path, guard: contextlib.AbstractContextManager[None] | None = None
+    folder: Path, report: Report, guard: contextlib.AbstractContextManager[None] | None = None
 ) -> Iterator[None]:
     """If this block builds an incomplete report, write what it has, and remove no earlier file.
 
@@ -61,5 +62,5 @@ def keeping_the_rest(
         yield
     except IncompleteReportError as error:
         with guard or contextlib.nullcontext():
-            folders.write(folder, error.files)
+            ownership.write(folder, report, error.files)
         raise UserError(f"{error}\nThe rest of the report is in {folder}") from error

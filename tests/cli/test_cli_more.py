@@ -14,7 +14,7 @@ import pandas as pd
 import pytest
 
 from teleport_bench.cli import execute
-from teleport_bench.report import folders, overview
+from teleport_bench.report import overview, ownership
 
 
 def test_a_dry_run_prints_the_missing_runs_and_writes_no_file(
@@ -125,14 +125,14 @@ def test_a_page_is_updated_until_the_run_has_ended(
     page = folder / "index.html"
     page.unlink()
     written = threading.Event()
-    write = folders.write
+    write = ownership.write
 
-    def watched(*arguments: Any) -> Any:
-        result = write(*arguments)
+    def watched(*arguments: Any, **options: Any) -> Any:
+        result = write(*arguments, **options)
         written.set()
         return result
 
-    monkeypatch.setattr(folders, "write", watched)
+    monkeypatch.setattr(ownership, "write", watched)
     with execute.refreshing_report(folder):
         assert written.wait(60)
         assert 'http-equiv="refresh"' in page.read_text("utf-8")

@@ -167,7 +167,7 @@ def test_a_report_in_another_folder_does_not_change_the_results(finished, bench,
     assert not (written / "suite.json").exists()
     done = bench(*call, "--to", tmp_path / "one", "--only", "curves")
     figures = tmp_path / "one" / "suite" / "figures"
-    assert {path.stem for path in figures.parent.rglob("*.*")} == {"curves"}
+    assert {path.stem for path in figures.parent.rglob("[!.]*.*")} == {"curves"}
     assert {*done.out.split()} == {str(path) for path in figures.iterdir()}
     for item in figures.iterdir():
         assert item.read_bytes() == (written / "figures" / item.name).read_bytes()

@@ -15,10 +15,11 @@ from teleport_bench.analysis.tune import choose
 from teleport_bench.conditions.network import Network
 from teleport_bench.core.metrics import METRICS
 from teleport_bench.report.build import build, result_sentence
-from teleport_bench.report.folders import write
 from teleport_bench.report.items.claim_tables import case_table, summary
 from teleport_bench.report.items.claims import cost_to_reach, judge, largest_drop
+from teleport_bench.report.ownership import write
 from teleport_bench.report.results import Results
+from teleport_bench.report.stored_reports import Report
 from teleport_bench.search.races import Trial
 from teleport_bench.suite.stored import from_json, to_json
 
@@ -747,7 +748,7 @@ def test_a_suite_without_claims_writes_no_files_of_claims(claim):
 
 def test_the_claims_of_several_suites_are_counted(claim, tmp_path):
     for name, score in (("a", gap(0.5)), ("b", gap(2.0)), ("c", lambda _: None)):
-        write(tmp_path / name, build(*claim(score))[1])
+        write(tmp_path / name, Report.EXPORT, build(*claim(score))[1])
     (tmp_path / "none").mkdir()
     table = summary([tmp_path / name for name in ("a", "b", "c", "none")])
     counts = {

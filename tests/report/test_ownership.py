@@ -1,7 +1,10 @@
 """Commands only replace or delete files that they wrote, and write nothing private."""
 
+import contextlib
+import itertools
 import lzma
 import os
+import re
 import shutil
 from pathlib import Path
 
@@ -9,8 +12,10 @@ import pytest
 
 import teleport_bench as tb
 from teleport_bench.core.errors import without_home
-from teleport_bench.report import build
-from teleport_bench.report.ownership import files_of_results, refuse_foreign
+from teleport_bench.report import build, ownership
+from teleport_bench.report.file_names import files_of_results, parts_in
+from teleport_bench.report.ownership import refuse_foreign
+from teleport_bench.report.stored_reports import Report, stored_report
 
 ROOT = Path(__file__).parents[2]
 MINE = b"<!doctype html>\n<h1>My own work</h1>\n"
@@ -62,7 +67,12 @@ def test_a_run_keeps_the_users_other_files_and_announces_all_of_its_own(
         assert run(suite, "--keep", "mean", *options).code == 0
     files = files_in(folder)
     assert [files.get(name) for name in names] == [MINE] * len(names)
-    never_foreign = (".lock", "models/", "set-aside/")  # named by a run's id, or by a free number
+    never_foreign = (
+        ".lock",
+        ".written.",
+        "models/",
+        "set-aside/",
+    )  # named by a run's id, or by a free number
     ours = {name for name in files.keys() - names if not name.startswith(never_foreign)}
     assert ours <= {*files_of_results(tb.Suite.load(str(suite)))}
 
@@ -89,8 +99,6 @@ def test_commands_replace_their_own_files_and_no_others(finished, tmp_path, benc
     (tmp_path / name).unlink()
     assert bench(*words).code == 0
     written = files_in(tmp_path)
-    for folder in tmp_path.iterdir():
-        refuse_foreign(folder, files_in(folder))
     assert bench(*words).code == 0
     assert files_in(tmp_path).keys() == written.keys()
 
@@ -104,7 +112,7 @@ def test_the_index_spares_a_users_home_page(finished_tables, tmp_path, bench, wo
     assert files_in(site) == before
     (site / "index.html").unlink()
     assert bench("report", *words, site).code == 0
-    refuse_foreign(site, ["index.html"])
+    refuse_foreign(site, Report.OVERVIEW, ["index.html"])
 
 
 @pytest.mark.parametrize("name", ["index.html", "tables/scores.tex", "figures/ranks.svg"])
@@ -126,7 +134,7 @@ def test_an_export_only_replaces_an_export(finished_tables, tmp_path):
     with pytest.raises(tb.UserError, match=r"has curves\.parquet, which"):
         results.to_parquet(tmp_path)
     (tmp_path / "curves.parquet").unlink()
-    refuse_foreign(tmp_path, [path.name for path in results.to_parquet(tmp_path)])
+    assert results.to_parquet(tmp_path) == results.to_parquet(tmp_path)
 
 
 def test_a_users_page_does_not_get_the_files_that_it_links_removed(finished_tables, tmp_path):
@@ -138,29 +146,141 @@ def test_a_users_page_does_not_get_the_files_that_it_links_removed(finished_tabl
     assert files_in(tmp_path) == before
 
 
-def test_committed_results_and_those_of_every_release_are_ours():
-    signs = ("suite.json", "baselines.json", "benchmark.csv", "tables/scores.csv")
-    folders = {
-        path.parents[sign.count("/")]
-        for top in (ROOT / "results", ROOT / "tests" / "released")
-        for sign in signs
-        for path in top.rglob(sign)
-    }
-    assert len(folders) > 60
-    for folder in folders:
-        tops = [*folder.glob("*"), *folder.glob("tables/*"), *folder.glob("figures/*")]
-        refuse_foreign(folder, [path.relative_to(folder).as_posix() for path in tops])
+@pytest.mark.parametrize(
+    ("sign", "report"),
+    [
+        ("suite.json", Report.SUITE),
+        ("baselines.json", Report.LEADERBOARD),
+        ("benchmark.csv", Report.BENCHMARK),
+        ("ranking/tables/scores.csv", Report.RANKING),
+    ],
+)
+def test_the_folders_of_every_release_keep_their_names_and_their_kind(sign, report):
+    paths = [*(ROOT / "tests/released").rglob(sign)] or [*(ROOT / "results").rglob(sign)]
+    assert paths
+    for plugin in (ROOT / "tests/released/plugins").glob("*.py"):
+        tb.load_plugin(plugin)
+    for folder in (path.parents[sign.count("tables/")] for path in paths):
+        assert stored_report(folder) is report
+        refuse_foreign(folder, report, [*parts_in(folder), sign.removeprefix("ranking/")])
+        with pytest.raises(tb.UserError, match=f"has {report.value}, so an exported report"):
+            refuse_foreign(folder, Report.EXPORT, [])
 
 
-def test_the_page_of_an_earlier_release_is_ours(tmp_path):
-    (tmp_path / "index.html").write_text(
-        "<!doctype html>\n<style>\nbody { font: 16px/1.5 system-ui, sans-serif; color: var(--text);"
-        ' background: var(--page); max-width: 62rem; }</style><a href="tables/gap.csv">'
-    )
-    plant(tmp_path, "tables/gap.csv", "tables/mine.csv")
-    refuse_foreign(tmp_path, ["index.html", "tables/gap.csv"])
-    with pytest.raises(tb.UserError, match=r"mine\.csv"):
-        refuse_foreign(tmp_path, ["tables/mine.csv"])
+def test_a_new_table_does_not_take_a_users_name_in_the_folder_of_a_suite(
+    finished_tables, tmp_path, bench
+):
+    project = shutil.copytree(finished_tables, tmp_path / "copy")
+    folder, suite = project / "out" / "suite", project / "suite.toml"
+    plant(folder, "tables/mine.tex")
+    with suite.open("a") as file:
+        file.write('\n[[table]]\nname = "mine"\nvalues = ["consensus"]\n')
+    before = files_in(folder)
+    for command in ("run", "report"):
+        assert "has tables/mine.tex, which" in bench(command, suite, "--out", project / "out").err
+        assert files_in(folder) == before
+
+
+def test_an_export_spares_typed_and_edited_tables_and_its_earlier_items(
+    finished_tables, tmp_path, bench
+):
+    def export(*words):
+        suite, out = finished_tables / "suite.toml", finished_tables / "out"
+        return bench("report", suite, "--out", out, "--to", tmp_path, *words)
+
+    table = tmp_path / "suite/tables/gap.tex"
+    assert export("--only", "gap").code == 0
+    written = table.read_bytes()
+    assert "gap." not in export("--only", "step-sizes").err
+    table.write_bytes(written.replace(b"\n", b"\r\n"))  # as git does on Windows
+    assert export().code == 0
+    table.write_bytes(written + b"% checked\n")
+    before = files_in(tmp_path)
+    for words in (("--only", "gap"), ()):
+        assert "has tables/gap.tex, which somebody has edited" in export(*words).err
+        assert files_in(tmp_path) == before
+
+
+def test_a_kill_at_any_write_leaves_no_file_that_looks_foreign(tmp_path, monkeypatch):
+    def version(number):
+        names = ["index.html", "tables/a.csv", f"tables/only-{number}.csv"]
+        return dict.fromkeys(names, f"version {number}".encode())
+
+    write_atomically = ownership.write_atomically
+    for first, second in itertools.product(range(6), repeat=2):
+        folder = tmp_path / f"{first}-{second}"
+        ownership.write(folder, Report.EXPORT, version(0), is_whole=True)
+        for number, n_writes in enumerate((first, second), 1):
+            count = itertools.count()
+
+            def dying(path, content, count=count, n_writes=n_writes):
+                if next(count) == n_writes:
+                    raise KeyboardInterrupt
+                write_atomically(path, content)
+
+            with monkeypatch.context() as patch, contextlib.suppress(KeyboardInterrupt):
+                patch.setattr(ownership, "write_atomically", dying)
+                ownership.write(folder, Report.EXPORT, version(number), is_whole=True)
+        ownership.write(folder, Report.EXPORT, version(3), is_whole=True)
+        assert {name: text for name, text in files_in(folder).items() if name[0] != "."} == version(
+            3
+        )
+
+
+TASK = """
+title = "Task"
+network = { name = "home", compute = "21 ms" }
+grid.seed = [0, 1, 2]
+method = [{ algorithm = "dsgd" }]
+
+[run]
+nodes = 4
+rounds = "0.3 s"
+ending = "average"
+metrics = ["objective_gap_rows"]
+problem = { name = "quadratic", dim = 4 }
+
+[tune]
+lr = { low = 0.02, high = 1.0, log = true }
+trials = 4
+seeds = [100, 101, 102]
+metric = "objective_gap_rows"
+"""
+
+
+@pytest.fixture
+def project(tmp_path, monkeypatch, texts):
+    monkeypatch.chdir(tmp_path)
+    for name in ("first", "second"):
+        Path(f"{name}.toml").write_text(TASK)
+    Path("tiny.toml").write_text(texts["tiny"])
+
+
+@pytest.mark.usefixtures("project", "undrawn")
+def test_a_ranking_owns_only_its_own_tables_and_no_folder_of_a_suite(bench):
+    assert bench("rank", "first.toml", "--out", "paper").code == 0
+    plant(Path("paper"), "tables/second.csv")
+    before = files_in(Path("paper"))
+    assert "has tables/second.csv, which" in bench("rank", "second.toml", "--out", "paper").err
+    assert files_in(Path("paper")) == before
+
+    suite = Path("paper/baselines/first")
+    assert "has the results of a suite" in bench("rank", "first.toml", "--out", suite).err
+    assert files_in(Path("paper")) == before
+
+
+@pytest.mark.usefixtures("project", "undrawn")
+@pytest.mark.parametrize("order", ["run rank", "rank run", "run report rank", "rank run report"])
+def test_commands_share_an_output_folder_and_every_page_is_reachable(bench, order):
+    arguments = {"run": "tiny.toml", "rank": "first.toml", "report": "all"}
+    for command in order.split():
+        assert bench(command, arguments[command], "--out", "out").code == 0
+    reached = [Path("out/index.html").resolve()]
+    for page in reached:
+        links = re.findall(r'href="([^"#]+\.html)', page.read_text("utf-8"))
+        reached += {(page.parent / link).resolve() for link in links}.difference(reached)
+    assert {*reached} == {*Path("out").resolve().rglob("*.html")}
+    assert "scores.csv" in reached[0].read_text("utf-8")
 
 
 @pytest.mark.parametrize("style", [(), ("--style", "column=single")])

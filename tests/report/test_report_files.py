@@ -6,7 +6,9 @@ import pytest
 from pages import REPORT_FILES, report
 
 from teleport_bench.record import Record
-from teleport_bench.report.folders import check, earlier_files, write
+from teleport_bench.report.folders import check
+from teleport_bench.report.ownership import write
+from teleport_bench.report.stored_reports import Report
 
 FILES = [name for name in REPORT_FILES if not name.startswith("figures/")]
 
@@ -65,32 +67,27 @@ def test_check_notices_a_changed_number_in_a_record(folder, bench, unpack):
     assert "tables/gap.csv: differs" in done.out
 
 
-def test_only_files_of_an_earlier_report_are_removed(tmp_path):
-    (tmp_path / "claims.json").write_text("mine, as there is no page")
-    assert write(tmp_path, {}, earlier_files(tmp_path)) == []
-    (tmp_path / "claims.json").unlink()
-    links = ("tables/old.md", "tables/claims.md", "figures/old.png", "../x.md")
-    head = '<!doctype html><meta name="generator" content="teleport-bench">'
-    page = "".join([head, *(f'<a href="{link}">x</a>' for link in links)]).encode()
-    first = {
-        "tables/old.md": b"1",
-        "figures/old.png": b"2",
-        "claims.json": b"3",
-        "index.html": page,
-    }
-    assert write(tmp_path, first, earlier_files(tmp_path)) == []
-    (tmp_path / "tables" / "mine.txt").write_text("mine")
+def test_only_unedited_parts_of_an_earlier_report_are_removed(tmp_path):
+    names = ("tables/old.md", "tables/edited.md", "figures/old.png", "claims.json", "samples.json")
+    first = dict.fromkeys((*names, "index.html"), b"old")
+    assert write(tmp_path, Report.EXPORT, first, is_whole=True) == []
+    for name in ("mine.csv", "edited.md"):
+        (tmp_path / "tables" / name).write_text("mine")
     second = {"tables/new.md": b"1", "index.html": b"new"}
+    strays = [
+        "claims.json",
+        "figures/old.png",
+        "tables/edited.md",
+        "tables/mine.csv",
+        "tables/old.md",
+    ]
     assert check(tmp_path, second) == [
         "tables/new.md: is missing",
         "index.html: differs",
-        *(
-            f"{name}: does not belong to this report: remove it"
-            for name in ("claims.json", "figures/old.png", "tables/old.md")
-        ),
+        *(f"{name}: does not belong to this report: remove it" for name in strays),
     ]
-    removed = write(tmp_path, second, earlier_files(tmp_path))
+    assert write(tmp_path, Report.EXPORT, second) == []
+    removed = write(tmp_path, Report.EXPORT, second, is_whole=True)
     assert removed == ["claims.json", "figures/old.png", "tables/old.md"]
-    assert check(tmp_path, second) == []
-    left = {p.relative_to(tmp_path).as_posix() for p in tmp_path.rglob("*") if p.is_file()}
-    assert left == {"tables/new.md", "tables/mine.txt", "index.html"}
+    left = {path.relative_to(tmp_path).as_posix() for path in tmp_path.rglob("[!.]*.*")}
+    assert left == {*second, "tables/mine.csv", "tables/edited.md", "samples.json"}

@@ -202,7 +202,7 @@ def test_a_trial_spares_the_measurement_and_names_only_our_code(tmp_path, bench,
     assert bench("kernels", "--json", samples, "--out", "again").code == 0
     assert [path.name[-6:] for path in project.glob("again/kernels/*")] == ["-small"]
 
-    (samples.parent / "benchmark.csv").write_text("my own table")
+    (samples.parent / "tables/mine.md").write_text("my own table")
     done = bench(*words)
     assert "did not write" in done.err
     assert "Timing" not in done.out

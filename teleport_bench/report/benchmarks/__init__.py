@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import re
@@ -61,6 +62,16 @@ def report(benchmark: Any, paths: Sequence[Path]) -> tuple[list[Table], dict[str
         others = (f"{path.stem}-{i}{path.suffix}" for i in range(2, 2 + len(paths)))
         files[next(name for name in (path.name, *others) if name not in files)] = path.read_bytes()
     return tables, files, machine_name(machine)
+
+
+def samples_in(folder: Path, source: str) -> list[Path]:
+    """Return the files of a folder with measurements of a file in suites/bench."""
+    paths = []
+    for path in sorted([*folder.glob("*.json"), *folder.glob("*.jsonl")]):
+        with contextlib.suppress(UserError):
+            if path.is_file() and _read(path, source)[1]:
+                paths.append(path)
+    return paths
 
 
 def _load(

@@ -14,7 +14,7 @@ from typing import Any
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.metrics import TO_TARGET, Metric, setting
 from teleport_bench.report.drawing import Part
-from teleport_bench.report.folders import CLAIMS_FILE
+from teleport_bench.report.file_names import CLAIMS_FILE
 from teleport_bench.report.items.claims import MIN_SEEDS, STATES, Case, Verdict, describe_states
 from teleport_bench.report.limits import limits_of
 from teleport_bench.report.results import Results, grouped

@@ -17,7 +17,7 @@ from teleport_bench.core.errors import counted
 from teleport_bench.core.metrics import METRICS, Metric
 from teleport_bench.core.seeds import BLOCK
 from teleport_bench.report.drawing import Drawing, Part, fixed_ticks, panels, render
-from teleport_bench.report.folders import SEARCH_FILE
+from teleport_bench.report.file_names import SEARCH_FILE
 from teleport_bench.report.results import Results, grouped
 from teleport_bench.report.style import BLACK, Style, styles_of
 from teleport_bench.report.table import Cell, Table, equation
@@ -261,8 +261,9 @@ def _draw(ax: Axes, search: SearchResult, style: Style) -> list[float]:
         (search.alone or {}, "white", ALONE, 1),
     ):
         points = {k: s for k, s in scores.items() if s is not None}
-        own = {"color": colour, "markerfacecolor": face, "markeredgecolor": colour, "zorder": order}
-        ax.plot([*points], [*points.values()], markersize=4, **(style.line | own))
+        line = style.line
+        line.update(color=colour, markerfacecolor=face, markeredgecolor=colour, zorder=order)
+        ax.plot([*points], [*points.values()], markersize=4, **line)
         drawn += points.values()
     chosen: Any = search.scores[search.active]
     ax.plot(search.active, chosen, "*", color=BLACK, markersize=11, zorder=3)
