@@ -187,8 +187,6 @@ def run_tests(*arguments: str, seconds: int = 600) -> None:
     env = os.environ.copy()  # a change of the original could break another thread's `Popen`
     # processes that tests start load the bytecode that the first one has compiled
     env.pop("PYTHONDONTWRITEBYTECODE", None)
-    if os.name == "nt":
-        env["PYTHONUTF8"] = "1"  # tests read the files of the checkout without an encoding
     limit = f"faulthandler_timeout={os.environ.get('LIMIT') or seconds}"
     options = ("-o", limit, "-o", "faulthandler_exit_on_timeout=true")
     # tests/conftest.py counts the workers

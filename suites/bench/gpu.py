@@ -204,7 +204,7 @@ def count_processes() -> int:
     probe = "import torch; print(torch.cuda.mem_get_info()[0])"
     done = subprocess.run([sys.executable, "-c", probe], capture_output=True, check=False)
     free = 0 if done.returncode else int(done.stdout.split()[-1])
-    cores = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
+    cores = os.process_cpu_count() or 1
     return max(1, min(TOGETHER, cores, free // PROCESS_BYTES))
 
 

@@ -13,7 +13,6 @@ import importlib.util
 import inspect
 import sys
 import textwrap
-import threading
 from collections.abc import Collection, Iterable, Iterator
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
@@ -22,9 +21,6 @@ from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from teleport_bench.core.digests import is_own, is_own_file
-
-PARSING = threading.Lock()
-"""Nodes may be threads, and in Python 3.11 `ast.parse` can fail if two threads are in it."""
 
 NEVER_TRUE = ("__name__ == '__main__'", "TYPE_CHECKING", "typing.TYPE_CHECKING")
 """Conditions under which an imported module imports nothing."""
@@ -145,8 +141,7 @@ def _read(file: str, package: str | None) -> _Source | None:
 
 def _imports_in(source: str | bytes, package: str | None) -> Iterator[str]:
     """Yield the absolute names in the import statements of some code."""
-    with PARSING:
-        ahead: list[ast.AST] = [ast.parse(source)]
+    ahead: list[ast.AST] = [ast.parse(source)]
     while ahead:
         node = ahead.pop()
         if isinstance(node, ast.Import):

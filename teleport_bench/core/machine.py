@@ -54,11 +54,7 @@ def _memory_limits() -> Iterator[int]:
 
 def _core_limits() -> Iterator[int]:
     """Yield the number of cores that each known limit allows."""
-    affinity = getattr(os, "sched_getaffinity", None)
-    if affinity:
-        yield len(affinity(0))
-    else:
-        yield os.cpu_count() or 1
+    yield os.process_cpu_count() or 1
     yield from _cpu_quotas()
     processors = _slurm("CPUS_PER_TASK") or _slurm("CPUS_ON_NODE")
     if processors:

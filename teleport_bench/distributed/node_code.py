@@ -12,7 +12,6 @@ from collections.abc import Mapping
 from typing import Any
 
 from teleport_bench.core.digests import digest_of
-from teleport_bench.core.imports import PARSING
 from teleport_bench.record.fingerprint import Fingerprint
 from teleport_bench.record.own_components import (
     describe_module,
@@ -47,6 +46,6 @@ def node_modules(settings: Mapping[str, Any]) -> dict[str, str]:
 
 
 def _hash_source(component: Any) -> str:
-    with PARSING, contextlib.suppress(OSError, TypeError):  # a `-c` script has no source
+    with contextlib.suppress(OSError, TypeError):  # a `-c` script has no source
         return hashlib.sha256(inspect.getsource(component).encode()).hexdigest()
     return digest_of(component) or ""

@@ -41,7 +41,7 @@ def files(monkeypatch: pytest.MonkeyPatch) -> Files:
     monkeypatch.setattr(Path, "read_text", read)
     for name in ("_cgroup_folders", "_cpu_quotas"):  # forget the real ones
         monkeypatch.setattr(machine, name, getattr(machine, name).__wrapped__)
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(16), raising=False)
+    monkeypatch.setattr(os, "process_cpu_count", lambda: 16)
     for name in [name for name in os.environ if name.startswith("SLURM_")]:
         monkeypatch.delenv(name)
     return files
