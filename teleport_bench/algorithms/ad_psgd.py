@@ -38,8 +38,8 @@ class ADPSGD(Algorithm):
     finished.
 
     The model of time is our assumption, not the paper's. Most nodes compute one gradient in each
-    round. The others are slow, and nobody waits for them. But every round still waits for the
-    slow machines and `stragglers` of a network: to compare methods on these, use `ad_psgd_async`.
+    round. The others are slow, and nobody waits for them. Its rounds would still wait for the slow
+    machines and `stragglers` of a network, so these are refused: use `ad_psgd_async` on them.
 
     Source: Lian, Zhang, Zhang and Liu 2018, "Asynchronous decentralized parallel stochastic
     gradient descent", https://arxiv.org/abs/1710.06952.

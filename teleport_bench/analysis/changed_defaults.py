@@ -7,10 +7,11 @@ import dataclasses
 from collections.abc import Iterator
 from typing import Any
 
-from teleport_bench.analysis.simulate import simulate
+from teleport_bench.analysis.simulate import simulate_planned
 from teleport_bench.conditions.named_networks import NAME
 from teleport_bench.conditions.network import Network
 from teleport_bench.core.errors import UserError
+from teleport_bench.search.keys import OF_LISTS
 from teleport_bench.spec.run import canonical
 from teleport_bench.suite.defaults import defaults_for
 from teleport_bench.suite.keys import depends_on_network
@@ -54,7 +55,7 @@ def _uses_network(suite: Suite) -> bool:
 
 
 def _depends_on(suite: Suite, owner: str, key: str, value: Any) -> bool:
-    """Tell whether a suite would have other runs or simulated costs with another default."""
+    """Tell whether a suite may have other runs or simulated costs with another default."""
     rules = suite.plan.rules
     defaults = {**rules.defaults, owner: {**rules.defaults.get(owner, {}), key: value}}
     try:
@@ -63,6 +64,9 @@ def _depends_on(suite: Suite, owner: str, key: str, value: Any) -> bool:
         return True
     if {run.id for run in suite.all_runs()} != {run.id for run in other.all_runs()}:
         return True
+    if owner == "tune" and key in OF_LISTS:  # they only act after the listed trials
+        has_list = any(len(run.space.step_sizes) > 1 for run in suite.planned())
+        return has_list and getattr(suite.spec.tune, key) != getattr(other.spec.tune, key)
     return owner == "network" and [*_shown_costs(suite)] != [*_shown_costs(other)]
 
 
@@ -78,4 +82,5 @@ def _shown_costs(suite: Suite) -> Iterator[str]:
         for settings in networks_of(suite.spec, [run.network], decides_runs=False) or [{}]:
             with contextlib.suppress(UserError):  # the costs may depend on values
                 rounds = [min(run.spec.rounds, COMPARED_ROUNDS)]
-                yield repr(vars(simulate(run.spec, Network.model_validate(settings), rounds)))
+                costs = simulate_planned(run.spec, Network.model_validate(settings), rounds)
+                yield repr(vars(costs))

@@ -46,7 +46,7 @@ class Budget(StrictModel):
     unit: Unit
     """What is limited: "time", "bytes" of the average node, or "gradients" or "batches" of all."""
     network: dict[str, Any] | None = None
-    """For a limit on time, or on bytes along `links`: the settings of the network."""
+    """For a limit on time, or on bytes along `links` or in two hops: the network's settings."""
     others: Annotated[dict[Unit, PositiveFloat] | None, Absent(None)] = None
     """Further limits, by unit. The first one that is reached ends the run."""
 
@@ -57,7 +57,8 @@ class Spending:
     Args:
         account: What the rounds cost.
         unit: The kind of cost.
-        network: The machines; only needed for time, and for bytes on a network with `links`.
+        network: The machines; only needed for time, and for bytes on a network with `links` or
+            with another `form` than the default.
     """
 
     def __init__(self, account: Account, unit: Unit, network: Network | None = None) -> None:
@@ -70,6 +71,7 @@ class Spending:
             self._clock = clock_of(account, network)
             duration, sent = self._clock.ending()
             self._ending = duration if unit == "time" else self._per_node(sent)
+        self._fused = network is None or network.form == "fused"
         self._spent = [self._ending]
         """What is spent after 0, 1, .. rounds, as far as they have been played."""
         self._total = 0
@@ -159,7 +161,8 @@ class Spending:
                 self._repeats = played + 1 - repetition[1], repetition[1]
             return
         is_bytes = self._unit == "bytes"
-        totals = account.totals(played, min(rounds - played, SAMPLED), with_bytes=is_bytes)
+        n_rounds = min(rounds - played, SAMPLED)
+        totals = account.totals(played, n_rounds, with_bytes=is_bytes, fused=self._fused)
         sums = self._total + np.cumsum(totals[:, COUNTED.index(self._unit)])
         self._total = int(sums[-1])
         self._spent += (
@@ -176,7 +179,7 @@ class Limits:
         machines = dict(budget.network or {})
         if "links" in machines:  # a name has filled it in, and the user is not to be warned of it
             machines.pop("all_reduce", None)
-        network = Network.model_validate(from_ids(machines)) if machines else None
+        network = Network.model_validate(from_ids(machines)) if budget.network is not None else None
         self._amounts = {**(budget.others or {}), budget.unit: budget.amount}
         self._spending = {unit: Spending(account, unit, network) for unit in self._amounts}
 

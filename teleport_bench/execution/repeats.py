@@ -20,12 +20,13 @@ import torch
 from torch.backends.cpu import get_cpu_capability
 
 from teleport_bench.analysis.deviations import NUDGES, Comparison, last_round
+from teleport_bench.analysis.recount import counted_like
 from teleport_bench.analysis.spot_sample import LONGEST, Stretch
 from teleport_bench.core.errors import UserError, show_warnings_as_messages
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.engine.fleet import Tick
 from teleport_bench.execution import memory
-from teleport_bench.execution.device import pick_engine
+from teleport_bench.execution.device import pick_engine, repeatable
 from teleport_bench.execution.fleets import EnoughError, execute_fleet
 from teleport_bench.execution.work_units import Setup
 from teleport_bench.record import Record
@@ -190,7 +191,8 @@ def _compare(stretch: Stretch, setup: Setup, deadline: float) -> Comparison | No
     is_interrupted = repeated.status == "interrupted"
     if is_interrupted and not last_round(repeated):
         return None
-    comparison = Comparison(stretch.stored, repeated, seeds=stretch.seeds)
+    stored = counted_like(stretch.stored, repeated)
+    comparison = Comparison(stored, repeated, seeds=stretch.seeds)
     until = last_round(repeated) if is_interrupted else stretch.until
     for nudge in NUDGES:
         if comparison.needs_nudge:
@@ -207,7 +209,9 @@ def _train_one(spec: RunSpec, setup: Setup, until: int | None, deadline: float) 
         if is_far_enough or time.monotonic() > deadline:
             raise EnoughError
 
-    (record,) = execute_fleet([spec], torch.device(setup.device), stop_if_due, setup.compiled)
+    device = torch.device(setup.device)
+    with repeatable(device, deterministic=setup.deterministic):
+        (record,) = execute_fleet([spec], device, stop_if_due, setup.compiled)
     return record
 
 

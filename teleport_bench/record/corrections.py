@@ -52,6 +52,10 @@ ALWAYS_DRAW = ("fedavg", "teleportation_ahead", "teleportation_compressed")
 """The algorithms that draw their active nodes even if all are active, and have no option for it."""
 
 
+ONE_HOP_SINCE = 8
+"""The number of corrections since which a record counts the bytes of the one-hop teleport."""
+
+
 class Correction(NamedTuple):
     """A fault of earlier code that changed results, and has been corrected."""
 
@@ -336,7 +340,7 @@ def _has_other_costs(record: Record) -> bool:
     if len(alternatives) != 1 or not rounds:
         return len(alternatives) != 1
     account = run.account(alternatives[0], n_params)
-    gradients, _, sent = account.totals(0, rounds).sum(0)
+    gradients, _, sent = account.totals(0, rounds, fused=False).sum(0)
     sent += account.ending_bytes if record.status == "finished" else 0
     has_other_bytes = "parameters" in record.problem and sent != record.curves["bytes_total"][-1]
     return bool(has_other_bytes or gradients != record.curves["gradients"][-1])
@@ -551,6 +555,14 @@ def _teleports_for_free(record: Record, network: Mapping[str, Any]) -> bool:
     return any(account.adds_own_messages(gossips, 0) for gossips in phases)
 
 
+def _stopped_at_two_hops(record: Record) -> bool:
+    """Whether a run with teleports has counted its bytes while it ran, and ended by that count."""
+    budget = record.spec.get("budget") or {}
+    has_limit = "bytes" in (budget.get("unit"), *(budget.get("others") or ()))
+    method = _algorithm_of(record) if has_limit else None
+    return method is not None and method.activation != "all" and method.communication == "gossip"
+
+
 CORRECTIONS = (
     Correction(1, "the metrics included the models of Byzantine nodes", _counts_byzantine_models),
     Correction(1, "AdamW treated nodes of unequal weights differently", _weights_adamw_wrongly),
@@ -676,6 +688,8 @@ CORRECTIONS = (
         "communication outside of r counted as 0 bytes",
         lambda record: _flaws_of(record).couples_rows,
     ),
+    # Other runs only have another count of bytes, which `analysis.recount` corrects.
+    Correction(ONE_HOP_SINCE, "a budget of bytes counted two hops", _stopped_at_two_hops),
 )
 
 CLOCK_CORRECTIONS = (

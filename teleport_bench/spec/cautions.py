@@ -10,7 +10,7 @@ import numpy as np
 from teleport_bench.conditions.network import Network, node_order_of
 from teleport_bench.conditions.network_files import as_graph
 from teleport_bench.conditions.node_values import of_nodes
-from teleport_bench.core.errors import TeleportRuntimeWarning
+from teleport_bench.core.errors import TeleportRuntimeWarning, UserError
 from teleport_bench.core.registry import ALGORITHMS
 from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.settings import Settings
@@ -144,8 +144,12 @@ def describe_other_order(spec: Settings, network: Network) -> str | None:
     )
 
 
-def check_network(spec: Settings, network: Network) -> None:
-    """Refuse a run whose nodes are not the network's, and warn of one that waits unexpectedly."""
+def check_order(spec: Settings, network: Network) -> None:
+    """Refuse a run whose nodes are not the network's."""
     node_order_of(network).refuse(describe_other_order(spec, network))
+
+
+def check_waiting(spec: Settings, network: Network) -> None:
+    """Refuse a run that would wait for slow machines, although its method does not."""
     if message := describe_waiting(spec, network):
-        warnings.warn(f"teleport_bench: {message}", TeleportRuntimeWarning, stacklevel=3)
+        raise UserError(message)

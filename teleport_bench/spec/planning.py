@@ -14,11 +14,12 @@ from teleport_bench.conditions.named_networks import lost_settings
 from teleport_bench.conditions.network import Network, as_in_ids, from_ids
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.memo import Memo
-from teleport_bench.core.registry import BuiltIn
+from teleport_bench.core.registry import ALGORITHMS, BuiltIn
 from teleport_bench.core.strict_model import SettingsError
 from teleport_bench.costs.account import Account
 from teleport_bench.costs.budgets import SAMPLED, Spending, Unit
 from teleport_bench.spec.checks import check_signatures
+from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.settings import MAX_COUNT
 from teleport_bench.steps.calls import CallsByRound
 from teleport_bench.steps.facts import FIRST_ROUNDS, StepFacts
@@ -151,9 +152,7 @@ class Planner:
 
     def _network_for(self, unit: Unit) -> Network | None:
         network = self._network() if unit in ("time", "bytes") else None
-        if unit != "time":
-            return network if network and network.links else None
-        if network is None:
+        if network is None and unit == "time":
             raise UserError(
                 "a budget of time needs machines: add a [network] to the suite, or in Python use "
                 "tb.with_budget(spec, network, budget), which converts the spec's schedule and "
@@ -183,7 +182,11 @@ class Planner:
         asked = [settings, unit, budget, *([horizon] if horizon < math.inf else [])]
         key = None
         answer = None
-        written = _WrittenNetwork.of(network)
+        if unit == "bytes" and not (network and network.links):
+            is_simple = network is not None and network.form == "simple"
+            written = _BY_FORM["simple" if is_simple else "fused"] if _moves(settings) else _NONE
+        else:
+            written = _WrittenNetwork.of(network)
         for machines, text in written.forms:  # noqa: B007 - the last one is returned
             if self._stored is None:
                 continue
@@ -297,6 +300,25 @@ _FORMS: Memo[list[tuple[dict[str, Any] | None, str]]] = Memo(16)
 
 _ROUNDS: Memo[float] = Memo(4096)
 """The rounds that budgets pay for."""
+
+
+_NONE = _WrittenNetwork(None, [(None, "null")], b"")
+"""No network: without `links`, the bytes of models that stay at their nodes depend on none."""
+
+# Earlier releases counted two hops in either form, and stored that answer without a network.
+_BY_FORM = {
+    "fused": _WrittenNetwork(None, [*_NONE.forms, (None, '"fused"')], b"fused"),
+    "simple": _WrittenNetwork(Network(form="simple"), [*_NONE.forms, ({}, '"simple"')], b"simple"),
+}
+"""All that the bytes of teleporting models depend on, on a network without `links`."""
+
+
+def _moves(settings: Mapping[str, Any]) -> bool:
+    """Tell whether the models of a run teleport, given settings that may still have mistakes."""
+    try:
+        return build_algorithm(ALGORITHMS.resolve(settings["algorithm"])).activation != "all"
+    except KeyError, ValueError:
+        return False
 
 
 def _as_written(network: Network | None) -> list[dict[str, Any] | None]:

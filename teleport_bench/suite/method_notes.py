@@ -17,19 +17,18 @@ from teleport_bench.spec.cautions import (
 )
 from teleport_bench.spec.components import build_algorithm
 from teleport_bench.spec.run import RunSpec
-from teleport_bench.suite.keys import SuiteSpec
+from teleport_bench.suite.keys import SuiteSpec, depends_on_network
+from teleport_bench.suite.networks import networks_of
+from teleport_bench.suite.plan import SuitePlan
 from teleport_bench.suite.points import TABLES
 
 
-def notes_on_methods(
-    suite: SuiteSpec, specs: Sequence[RunSpec], networks: Sequence[Mapping[str, Any]] = ()
-) -> Iterator[str]:
+def notes_on_methods(suite: SuiteSpec, specs: Sequence[RunSpec]) -> Iterator[str]:
     """Find runs whose algorithm does not go with a setting that the suite gives it.
 
     Args:
         suite: The keys of the suite.
         specs: Its reported runs.
-        networks: The settings of the networks that it uses.
 
     Yields:
         A note for the user on each such algorithm and setting.
@@ -42,10 +41,18 @@ def notes_on_methods(
         requested = _shared_topologies(suite, skip_default=some_use_topology, skip_grid=is_central)
         notes = describe_ignored_topologies(spec, requested), describe_missed_minimum(spec)
         yield from filter(None, (*notes, describe_clipping(spec)))
-    for settings in networks:
+
+
+def wrong_waiting(suite: SuiteSpec, plan: SuitePlan, source: Mapping[str, Any]) -> list[str]:
+    """Describe the runs that would wait for slow machines of a network, unlike their method."""
+    examples = {run.spec.algorithm: run.spec for run in plan.reported}.values()
+    varied = (run.network for run in plan.reported)
+    messages = []
+    for settings in networks_of(suite, varied, decides_runs=depends_on_network(source)):
         with contextlib.suppress(UserError):  # an invalid network is reported where it is used
             network = Network.model_validate(settings)
-            yield from {describe_waiting(spec, network) or "" for spec in examples} - {""}
+            messages += [describe_waiting(spec, network) for spec in examples]
+    return [*dict.fromkeys(filter(None, messages))]
 
 
 def _shared_topologies(suite: SuiteSpec, *, skip_default: bool, skip_grid: bool) -> list[str]:

@@ -67,8 +67,31 @@ def test_totals_are_the_sums_of_the_listed_gradients_and_messages(settings):
             k = len(stage.nodes)
             sent += sum((k - 1) * min(k * size, size + whole) for size, whole in stage.compressed)
         listed.append([n_working * sum(s for s in stages if isinstance(s, int)), sent])
-    assert account.totals(0, 70)[:, [0, 2]].tolist() == listed
-    assert account.totals(37, 33)[:, [0, 2]].tolist() == listed[37:]
+    assert account.totals(0, 70, fused=False)[:, [0, 2]].tolist() == listed
+    assert account.totals(37, 33, fused=False)[:, [0, 2]].tolist() == listed[37:]
+
+
+def every_teleport():
+    for entry in tb.ALGORITHMS:
+        if entry.component.partial_participation:
+            yield pytest.param({"algorithm": entry.name, "active": 3}, id=entry.name)
+    graphs = ("complete", "base-2", "exponential", "dynamic_regular", "random_pairs", "star")
+    for graph in graphs:
+        yield {"algorithm": "teleportation", "active": 6, "topology": graph, "momentum": 0.5}
+    yield {"algorithm": "teleportation", "active": 8, "momentum": 0.5, "message_loss": 0.3}
+    yield {"algorithm": "teleportation", "active": 1}
+    yield {"algorithm": {"name": "teleportation", "local_steps": 2}, "active": 4, "nodes": 40}
+    with_momentum = {"name": "teleportation", "gossip_momentum": True}
+    yield {"algorithm": with_momentum, "active": 4, "momentum": 0.5}
+
+
+@pytest.mark.parametrize("settings", [*every_teleport()])
+def test_totals_are_the_bytes_that_the_clock_sends_in_one_hop(settings):
+    spec = a_run(rounds=70, **settings)
+    account = spec.resolve().account()
+    sent = np.diff(tb.simulate(spec, tb.Network(), range(71)).total_bytes).tolist()
+    for start, n_rounds in ((0, 70), (0, 1), (1, 1), (37, 33)):
+        assert account.totals(start, n_rounds)[:, 2].tolist() == sent[start : start + n_rounds]
 
 
 def through_combine(r, y):
@@ -343,10 +366,10 @@ def test_a_stored_run_with_miscounted_gradients_is_outdated():
 
 
 @pytest.mark.parametrize("nodes", [4, 16])
-def test_records_count_two_hops_of_which_one_hop_saves_an_nth_of_the_gossip(nodes):
+def test_records_count_one_hop_which_saves_an_nth_of_the_gossip(nodes):
     run = {"nodes": nodes, "active": 4, "problem": "quadratic", "lr": 0.01, "rounds": 2000}
     spec = tb.RunSpec(algorithm="teleportation", **run)
     two, one = (tb.simulate(spec, tb.Network(form=form), [2000]) for form in ("simple", "fused"))
-    assert tb.run(spec).final("bytes_total") == two.total_bytes[0]
+    assert tb.run(spec).final("bytes_total") == one.total_bytes[0]
     saved = two.total_bytes[0] - one.total_bytes[0]
     assert saved == pytest.approx(2000 * 8 * VECTOR / nodes, rel=0.1)  # 3 standard deviations

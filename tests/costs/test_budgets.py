@@ -83,7 +83,7 @@ def test_a_budget_that_is_met_exactly_loses_no_round_to_rounding():
 )
 def test_epochs_count_only_the_nodes_that_work(method):
     assert tb.run(a_run(**method, rounds="40 epochs")).final("epochs") == pytest.approx(40, abs=0.5)
-    equal = source(40, equal="epochs", method=[method], grid={})
+    equal = source(40, equal="epochs", method=[method], grid={}, network={})
     (planned,) = tb.Suite.from_source("equal", equal).planned()
     dsgd = tb.run(a_run(algorithm="dsgd", rounds=40, away=method.get("away")))
     assert tb.run(planned.spec).final("epochs") == pytest.approx(dsgd.final("epochs"), abs=0.5)
@@ -151,7 +151,7 @@ def test_a_run_that_spends_nothing_is_refused():
 
 
 def test_each_seed_and_trial_has_its_own_rounds_and_schedule():
-    tune = {"lr": [0.05, 0.1], "seeds": [100, 101], "metric": "objective_gap"}
+    tune = {"lr": [0.05, 0.1], "seeds": [100, 101], "extend": 0, "metric": "objective_gap"}
     method = {"algorithm": "teleportation", "tune": {"active": [1, 4]}}
     run = {"nodes": 8, "problem": PROBLEM, "rounds": "60 s"}
     run["schedule"] = {"name": "cosine", "warmup": "6 s"}

@@ -214,12 +214,12 @@ def test_all_reduce_waits_for_the_slowest_node(mode):
 
 @pytest.mark.parametrize("name", ["ring", "one_peer_exponential"])
 @pytest.mark.parametrize("algorithm", ["dsgd", "teleportation"])
-def test_bytes_of_the_simple_form_equal_those_of_a_run(name, algorithm):
+def test_bytes_of_the_default_form_equal_those_of_a_run(name, algorithm):
     active = {"active": 3} if algorithm == "teleportation" else {}
     settings = {"rounds": 150, "eval_every": 7, "loss": 0.3} | active
     spec = a_run(algorithm, nodes=5, topology=name, **settings)
     curves = tb.run(spec, device="cpu", compile="off").curves
-    costs = simulate(spec, Network(form="simple", tau=5))
+    costs = simulate(spec, Network(tau=5))
     assert curves["rounds"] == costs.rounds.tolist()
     assert curves["bytes_total"] == costs.total_bytes.tolist()
     assert (costs.busiest_bytes >= np.array(curves["bytes_per_node"])).all()

@@ -36,7 +36,8 @@ def test_the_ending_adds_its_time_and_bytes_to_the_last_point_only(method, expec
     assert (after.total_bytes - before.total_bytes).tolist() == [0, sent]
 
     without, record = tb.run_fleet([plain, ended])
-    assert record.curves["bytes_total"] == tb.simulate(record, NETWORK).total_bytes.tolist()
+    one_hop = NETWORK.model_copy(update={"form": "fused"})
+    assert record.curves["bytes_total"] == tb.simulate(record, one_hop).total_bytes.tolist()
     assert record.final("bytes_per_node") == record.final("bytes_total") / 8
     assert record.curves["objective_gap"] == without.curves["objective_gap"]
 

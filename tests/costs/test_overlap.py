@@ -16,10 +16,6 @@ from teleport_bench.costs.queues import IDLE_TIMES, Calendars
 from teleport_bench.costs.routes import Routes
 from teleport_bench.costs.spans import SpanLog
 
-pytestmark = [
-    pytest.mark.filterwarnings("ignore:.*ad_psgd has rounds that wait"),
-]
-
 N = 9
 VECTOR = 4 * 90
 
@@ -148,7 +144,7 @@ def random_network(random):
 
 def every_method():
     for entry in tb.ALGORITHMS:
-        if not entry.component.asynchronous:
+        if not entry.name.startswith("ad_psgd"):  # which do not wait for slow machines
             settings = {"active": 4} if entry.component.partial_participation else {}
             settings |= {"algorithm": entry.name, "momentum": 0.5 * entry.component.momentum}
             yield pytest.param(settings, id=entry.name)

@@ -67,7 +67,9 @@ def at_the_wire(spec: tb.RunSpec, form: str = "simple") -> Bytes:
         return nodes.sent
 
     assert Mailboxes(spec.nodes, count).together(run) == sent.sum(1).tolist()
-    assert outcome.curves["bytes_total"][-1] == round(in_the_account(spec, hops=True).sum())
+    assert outcome.curves["bytes_total"][-1] == round(
+        in_the_account(spec, fused=True, hops=True).sum()
+    )
     return sent
 
 

@@ -376,7 +376,7 @@ SUITE = {
     "network": SLOW,
     "run": {"nodes": 6, "rounds": "60 s", "problem": NOISY, "schedule": "cosine"},
     "grid": {"seed": [0, 1]},
-    "tune": {"lr": [0.02, 0.1], "seeds": [7], "metric": "objective_gap"},
+    "tune": {"lr": [0.02, 0.1], "seeds": [7], "extend": 0, "metric": "objective_gap"},
     "method": [{"algorithm": name} for name in ("dsgd", *BUILT_IN)],
     "table": [{"name": "end", "values": ["objective_gap", "time", "gradients"]}],
 }
@@ -450,3 +450,18 @@ def test_swift_on_one_node_is_sgd():
     assert torch.equal(
         trained(spec("swift", **alone)), trained(spec("dsgd", **alone, network=None))
     )
+
+
+def test_the_method_with_rounds_is_refused_on_slow_machines():
+    run = {"algorithm": "ad_psgd", "nodes": 4, "problem": "quadratic", "lr": 0.1, "rounds": 4}
+    slow = {"compute": "1 s", "latency": "1 s", "stragglers": {"share": 0.5, "factor": 4}}
+    table = {"name": "t", "values": ["time"]}
+    suite = {"title": "T", "run": run, "method": [{}], "table": [table], "network": slow}
+    for attempt in (
+        lambda: tb.simulate(tb.RunSpec(**run), tb.Network(**slow)),
+        lambda: tb.with_budget(tb.RunSpec(**run), tb.Network(**slow), "100 s"),
+        lambda: tb.Suite.from_source("t", suite),
+    ):
+        with pytest.raises(tb.UserError, match="use ad_psgd_async"):
+            attempt()
+    assert tb.simulate(tb.RunSpec(**run), tb.Network(compute=1)).time[-1] > 0
