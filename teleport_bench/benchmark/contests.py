@@ -10,12 +10,11 @@ from typing import Any
 
 from teleport_bench.analysis.outdated import note_changed_data
 from teleport_bench.benchmark.contestants import Contestant, assignments
-from teleport_bench.benchmark.entries import Entry, baselines, entries_of, is_tuned_less
+from teleport_bench.benchmark.entries import Entry, baselines, entries_of
 from teleport_bench.benchmark.own_tasks import OwnTask
 from teleport_bench.benchmark.ranking import Ranking
 from teleport_bench.benchmark.ranks import Standings
 from teleport_bench.benchmark.rules import check_rules
-from teleport_bench.benchmark.tables import SPACE_REMEDY
 from teleport_bench.benchmark.tasks import GROUP, Task, all_tasks
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import ALGORITHMS
@@ -159,22 +158,11 @@ def suite_of(contestant: Contestant, task: Task, known: Sequence[Entry]) -> Suit
 
 
 def notes_on(contests: Sequence[Contest], tasks: Sequence[Task]) -> Iterator[str]:
-    """Yield a note for each method that skips a task, or is tuned less than the baselines were."""
+    """Yield a note for each method that skips a task."""
     for method, own in grouped([c for c in contests if c.contestant], lambda c: c.method).items():
         for task in tasks:
             if task not in [contest.task for contest in own]:
                 yield f"'{method}' skips {task.name}, since it does not declare optimizers = True"
-    tuned_less = {
-        run.spec.algorithm["name"]: None
-        for contest in contests
-        for run in contest.suite.planned()
-        if is_tuned_less(contest.task, contest.suite, run)
-    }
-    for name in tuned_less:
-        yield (
-            f"'{name}' declares no search_space, so its momentum, local steps and graph are not "
-            f"searched. {SPACE_REMEDY}"
-        )
 
 
 def note_on_other_tasks(tasks: Sequence[Task], out: Path) -> str | None:

@@ -88,11 +88,6 @@ class OwnTask(Task):
         """None: loading has replaced the `tune` of each baseline by its whole search space."""
         return []
 
-    def searches_more_than(self, method: Mapping[str, Any]) -> bool:
-        """Tell whether a baseline searches a setting that a loaded `[[method]]` leaves alone."""
-        chosen = {*_searched_by(method), *method}
-        return any(_searched_by(baseline) - chosen for baseline in self.source["method"])
-
     def load(self, overrides: Sequence[str] = ()) -> Suite:
         """Return its suite; for another method, without what only concerns the baselines."""
         dropped = [f"{key}=[]" for key in ITEMS if overrides and key in self.source]
@@ -138,13 +133,6 @@ def _check_name(name: object) -> None:
             "most 64 letters, digits, spaces and the signs . _ + -"
         )
     check_name(name)
-
-
-def _searched_by(method: Mapping[str, Any]) -> set[str]:
-    """Return the settings of which a loaded `[[method]]` tries several, apart from its k."""
-    space = method.get("tune", {})
-    varied = {key for key in space if isinstance(space[key], list | dict) and len(space[key]) > 1}
-    return varied - {"usual", "active", "ending"}
 
 
 def _scoring_local_models(task: Task, suite: Suite) -> list[str]:

@@ -13,7 +13,7 @@ from matplotlib.ticker import LogLocator, MaxNLocator, NullLocator
 from teleport_bench.benchmark.entries import Entry
 from teleport_bench.benchmark.findings import SUBJECT
 from teleport_bench.benchmark.needs import NEEDS
-from teleport_bench.benchmark.ranks import REFERENCE, Standings, advantage, tuned_less
+from teleport_bench.benchmark.ranks import REFERENCE, Standings, advantage
 from teleport_bench.report.drawing import PLAIN, Drawing, canvas, render
 from teleport_bench.report.style import BLACK, BLUE, GREEN, GREY, MAGENTA
 from teleport_bench.suite.styles import StyleSpec
@@ -55,8 +55,6 @@ def rank_picture(standings: Sequence[Standings], look: StyleSpec = PLAIN) -> Dra
     )
     if any(len(each.entries) > MAX_ROWS for each in standings):
         caption += " The tables have the methods that a panel leaves out."
-    if tuned_less(standings):
-        caption += " *: tuned less than the baselines, since it declares no search_space."
     return Drawing(NAME, caption, forms)
 
 
@@ -89,7 +87,7 @@ def _draw_panel(ax: Axes, standings: Standings, entries: Sequence[Entry]) -> Non
         ax.plot(lead.effect, y, **mark)
     _scale_axis(ax, is_ratio=is_ratio)
     ranks = (standings.ranks.get(entry.label, "\N{EN DASH}") for entry in entries)
-    names = [f"{e.label}{'*' * e.is_tuned_less} ({r})" for e, r in zip(entries, ranks, strict=True)]
+    names = [f"{e.label} ({r})" for e, r in zip(entries, ranks, strict=True)]
     ax.set_yticks(range(len(entries)), names, parse_math=False)
     for entry, text in zip(entries, ax.get_yticklabels(), strict=True):
         if not entry.is_baseline:

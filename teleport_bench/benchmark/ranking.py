@@ -78,8 +78,8 @@ class Ranking:
 
         Returns:
             A row for each task and method, with its `rank`, its mean `score`, the `scores` of its
-            seeds, its tuned `settings`, what it has spent, whether it `is_baseline`, and whether
-            it `is_tuned_less` than the baselines for lack of a `search_space`. `best_rank` and
+            seeds, its tuned `settings`, what it has spent, and whether it `is_baseline`.
+            No method `is_tuned_less` than these, since all get the same search. `best_rank` and
             `worst_rank` are the places that the intervals allow, and a reference, such as a method
             with a server, has no rank. If each seed is tuned on its own, `choices` lists their
             settings, `settings` are the first of these, and `needs` says whom a node must reach. If
@@ -94,7 +94,7 @@ class Ranking:
             {"task": each.task.name, "method": entry.method, "label": entry.label}
             | {"rank": each.ranks.get(entry.label), "score": entry.summary().mean}
             | {"scores": entry.scores, "settings": entry.settings, **entry.spent}
-            | {"is_baseline": entry.is_baseline, "is_tuned_less": entry.is_tuned_less}
+            | {"is_baseline": entry.is_baseline, "is_tuned_less": False}
             | _range_of(each.places.get(entry.label))
             | ({"choices": entry.choices, "needs": entry.needs} if entry.choices else {})
             | ({"limits": entry.limits} if entry.limits else {})
@@ -123,7 +123,6 @@ class Ranking:
         page = template("ranking.html.j2").render(
             explorer=explorer,
             title=f"The benchmark: {listed([*map(in_prose, labels)], len(labels))}",
-            on_tuning=[*tables.warnings_on_tuning(self.standings)],
             leading="overview" if self._with_findings else "places",
             findings={each.task.name: findings(each) for each in self._with_findings},
             as_html=as_html,

@@ -15,7 +15,6 @@ from teleport_bench.benchmark.ranks import (
     advantage,
     mean_ranks,
     note_on_mean_ranks,
-    tuned_less,
 )
 from teleport_bench.benchmark.tasks import Task
 from teleport_bench.report.items.trials import format_edges, format_settings
@@ -48,11 +47,6 @@ REFERENCES = (
     'as a "reference", and are not ranked.'
 )
 
-SPACE_REMEDY = (
-    "Set search_space = {} in its class to search them as the baselines do, and add its own "
-    "options there."
-)
-
 
 def task_table(tasks: Sequence[Task]) -> Table:
     """Describe each task in a row."""
@@ -73,7 +67,6 @@ def score_table(standings: Sequence[Standings]) -> Table:
     """Tabulate the score of every method on every task, with the first rank in bold."""
     rows: list[list[Cell]] = []
     bold = set()
-    less = tuned_less(standings)
     for label, mean_rank in mean_ranks(standings).items():
         unranked = "" if any(label in each.ranks for each in standings) else UNRANKED
         row: list[Cell] = [label, f"{mean_rank:.1f}" if math.isfinite(mean_rank) else unranked]
@@ -82,12 +75,11 @@ def score_table(standings: Sequence[Standings]) -> Table:
                 bold.add((len(rows), len(row)))
             entry = each.entry(label)
             row.append(score_cell(each.task, entry) if entry else "")
-        rows.append([*row, *_tuning_cell(standings, label in less).values()])
+        rows.append(row)
     names = [each.task.name for each in standings]
-    names += ["tuning"] if less else []
     return Table(
         "scores",
-        f"Scores at equal time, after {'unequal' if less else 'equal'} tuning",
+        "Scores at equal time, after equal tuning",
         ["method", "mean rank", *names],
         ["method", "mean_rank", *names],
         rows,
@@ -117,7 +109,7 @@ def standings_table(standings: Standings) -> Table:
         row |= _costs(entry)
         if any(each.limits for each in standings.entries):
             row["limit"] = _count_limits(entry)
-        rows.append(row | _tuning_cell([standings], entry.is_tuned_less))
+        rows.append(row)
     heads = {
         f"advantage_{i}": f"lead of {in_prose(each.label)}" for i, each in enumerate(references)
     }
@@ -161,7 +153,7 @@ def place_table(standings: Sequence[Standings]) -> Table:
             row["best"] = best.label if best else ""
             if any(other.task.per_seed for other in standings):
                 row["needs"] = entry.needs
-            rows.append(row | _tuning_cell(standings, entry.is_tuned_less))
+            rows.append(row)
     heads = {"over_dsgd": "lead over D-SGD", "over_best": "lead over the best"}
     notes = [ADVANTAGE, *notes_on_places(standings), *warnings_of(standings)]
     caption = "Your rank among the baselines"
@@ -204,9 +196,8 @@ def notes_on_places(standings: Sequence[Standings]) -> Iterator[str]:
 
 
 def warnings_of(standings: Sequence[Standings]) -> Iterator[str]:
-    """Yield the tasks' flaws, unequal tuning, and each correction or edit that affects an entry."""
+    """Yield the tasks' flaws, and each correction or edit that affects an entry."""
     yield from flaws_of(each.task for each in standings)
-    yield from warnings_on_tuning(standings)
     affected: dict[str, list[str]] = {}
     for each in standings:
         for entry in each.entries:
@@ -216,20 +207,6 @@ def warnings_of(standings: Sequence[Standings]) -> Iterator[str]:
                 )
     for fault, names in affected.items():
         yield f"Outdated: {listed(names)} may be wrong, since {fault}."
-
-
-def warnings_on_tuning(standings: Sequence[Standings]) -> Iterator[str]:
-    """Yield a warning with its remedy for each method that is tuned less than the baselines."""
-    for label in tuned_less(standings):
-        yield (
-            f"Unequal tuning: {in_prose(label)} declares no search_space, so its momentum, local "
-            f"steps and graph were not searched, and its score may be too poor. {SPACE_REMEDY}"
-        )
-
-
-def _tuning_cell(standings: Sequence[Standings], is_less: bool) -> dict[str, Cell]:
-    """Return a row's cell in the column "tuning", which only exists if that is unequal."""
-    return {"tuning": "less" if is_less else "full"} if tuned_less(standings) else {}
 
 
 def score_cell(task: Task, entry: Entry, *, local: bool = False) -> Stat:

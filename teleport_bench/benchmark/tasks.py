@@ -73,10 +73,6 @@ class Task:
         """The methods with a `tune` of their own, as another optimiser needs for its step size."""
         return [method for method in self.source["method"] if "tune" in method]
 
-    def searches_more_than(self, method: Mapping[str, Any]) -> bool:
-        """True: the baselines of every built-in task search the settings that all methods share."""
-        return True
-
     def load(self, overrides: Sequence[str] = ()) -> Suite:
         """Return its suite, with overrides as for `--set`."""
         # With sorted keys it is the suite that its results store, which need not be planned again.

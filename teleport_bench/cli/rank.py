@@ -215,7 +215,7 @@ def _words(options: argparse.Namespace, contest: Contest) -> list[str]:
     words += ["--out", str(contest.out)]
     words += ["--device", options.device, "--compile", options.compile]
     words += ["--data", options.data] if options.data else []
-    words += ["--deterministic"] if options.deterministic else []
+    words += [] if options.deterministic else ["--no-deterministic"]
     words += ["--update"] if options.update else []
     words += ["--accept-outdated"] if options.accept_outdated else []
     for path in options.plugins:

@@ -84,7 +84,7 @@ class NodeCheckpoints:
         remove(self._mark)
         if not self._was_read_back:
             self._was_read_back = True
-            _warn_unless_loadable(path)
+            _check_loadable(path)
 
     def remove_earlier(self, round_number: int) -> None:
         """Wait until all processes have saved this round, and then remove old checkpoints."""
@@ -183,18 +183,19 @@ def _warn(text: str) -> None:
     warnings.warn(f"teleport_bench: {text}", TeleportRuntimeWarning, stacklevel=6)
 
 
-def _warn_unless_loadable(path: Path) -> None:
+def _check_loadable(path: Path) -> None:
     """Read a checkpoint back, so that the user need not learn at a restart that this fails."""
     try:
         load_with_numpy(path)
     except (OSError, RuntimeError, pickle.UnpicklingError) as error:
         refused = re.search(r"GLOBAL (\S+)", str(error))
         reason = f"it has an object of {refused[1]}" if refused else first_line(error)
-        _warn(
+        raise UserError(
             f"a restart could not load {path}, since {reason}. Keep only tensors and plain values "
-            "in the states of module, optimiser and schedulers, or call "
-            "torch.serialization.add_safe_globals with that class before tb.Node"
-        )
+            "in the states of module, optimiser and schedulers. Or call "
+            "torch.serialization.add_safe_globals with that class before tb.Node, which then "
+            "resumes from this checkpoint"
+        ) from None
 
 
 def _is_intact(path: Path) -> bool:

@@ -72,7 +72,6 @@ class Loop(Way):
         changes as in plain torch.
         """
         plain = self.model.plain
-        spare_leaves = self.model.uses_other_leaves
         losses = []
         gradients = x.new_empty(x.shape) if out is None else out
         for row in range(len(x)):
@@ -80,7 +79,7 @@ class Loop(Way):
             if seeds is not None:
                 batch = tree_map(operator.itemgetter(row), batch)
             with self._load_row(x, row, statistics, None if seeds is None else seeds[row]):
-                value = plain.differentiate(loss, *batch, gradients[row], spare_leaves=spare_leaves)
+                value = plain.differentiate(loss, *batch, gradients[row])
             losses.append(value)
             if seeds is not None:
                 plain.store(x[row])

@@ -183,9 +183,7 @@ class Reference:
             self.twin.load(trial.x[row], {}, training=True)
             with seeding_all(model.device, seed):
                 arguments = model.task.loss, *trial.batch(row), gradients[row]
-                losses.append(
-                    self.twin.differentiate(*arguments, spare_leaves=model.uses_other_leaves)
-                )
+                losses.append(self.twin.differentiate(*arguments))
         return gradients, torch.stack(losses)
 
     def _evaluate(self, trial: Trial) -> Tensor | None:

@@ -6,7 +6,6 @@ import copy
 import dataclasses
 import functools
 import warnings
-from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -192,8 +191,8 @@ class UsersCode:
             if obstacle := _obstacle_to_division(facts, is_step=facts is self._step):
                 raise UserError(f"a process only has its own nodes, but {name} {obstacle}")
 
-    def cautions(self) -> Iterator[str]:
-        """Describe the settings that the step ignores."""
+    def check_settings(self) -> None:
+        """Raise UserError if the step ignores a setting, which its record would state."""
         optimizer = "pass the gradient to r.sgd_step or r.sgd_mix"
         with_buffer = f'{optimizer} with state.get("momentum")'
         remedies = {
@@ -205,9 +204,8 @@ class UsersCode:
         for key in self.ignored_settings:
             fault = f"the step of {self._name} never applies the run's {key}"
             if key != "weight_decay" and self._start_drops_buffer:
-                yield f"{fault}, {DROPPED_BUFFER}"
-            else:
-                yield f"{fault}: {remedies[key]}"
+                raise UserError(f"{fault}, {DROPPED_BUFFER}")
+            raise UserError(f"{fault}: {remedies[key]}; or leave {key} out of this method's runs")
 
     @property
     def ignored_settings(self) -> list[str]:
@@ -216,7 +214,7 @@ class UsersCode:
         is_set = {key: getattr(spec, key) for key in ("weight_decay", "momentum", "nesterov")}
         is_set["optimizer"] = spec.optimizer["name"] != "sgd"
         keys = [key for key in is_set if is_set[key] and self._algorithm]
-        return [key for key in keys if self._step.ignores(key, min(spec.rounds, PATIENCE))]
+        return [key for key in keys if self._step.ignores(key, PATIENCE)]
 
     @property
     def _start_drops_buffer(self) -> bool:

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import teleport_bench as tb
-from teleport_bench.benchmark.contests import notes_on, plan_contests
+from teleport_bench.benchmark.contests import plan_contests
 from teleport_bench.benchmark.own_tasks import read_tasks
 from teleport_bench.record import Store
 
@@ -172,38 +172,14 @@ def test_a_name_that_no_file_can_have_is_refused_before_any_run(name):
     assert [*Path().iterdir()] == []
 
 
-@pytest.mark.parametrize(
-    ("members", "tune", "is_less"),
-    [
-        ({}, {"momentum": [0.0, 0.5]}, True),
-        ({}, {"topology": ["ring", "complete"]}, True),
-        ({}, {}, False),
-        ({}, {"momentum": [0.0, 0.5], "declared": False}, False),
-        ({"search_space": {}}, {"momentum": [0.0, 0.5]}, False),
-    ],
-)
-def test_a_missing_space_is_named_if_the_baselines_search_more(members, tune, is_less):
-    register("mine", **members)
-    tasks = read_tasks([task(**tune)])
-    notes = [*notes_on(plan_contests(["mine"], tasks, OUT), tasks)]
-    assert ["search_space = {}" in note for note in notes] == [True] * is_less
-
-
-def test_unequal_tuning_is_shown_in_the_summary_and_with_the_row():
+def test_a_copy_of_dsgd_without_a_space_gets_its_score():
     register("mine")
-    with pytest.warns(tb.TeleportWarning, match="declares no search_space"):
-        ranking = tb.rank("mine", task(momentum=[0.0, 0.5]), progress=False)
+    ranking = tb.rank(
+        "mine", task(momentum=[0.0, 0.5], topology=["ring", "complete"]), progress=False
+    )
     frame = ranking.to_frame().set_index("method")
-    assert frame.is_tuned_less.to_dict() == {"mine": True, "dsgd": False}
-    for name in ("places", "scores", "task"):
-        table = ranking.tables[name]
-        assert table.to_frame().set_index("method").tuning["mine"] == "less"
-        assert any("Set search_space = {}" in note for note in table.notes)
-    for name in ("index.html", "tables/scores.tex", "tables/scores.md"):
-        text = (OUT / name).read_text("utf-8")
-        assert "after equal tuning" not in text
-        assert "Unequal tuning: mine" in text
-    assert "tuned less" in ranking.figure.caption
+    assert frame.settings["mine"] == frame.settings["dsgd"]
+    assert frame.score["mine"] == pytest.approx(frame.score["dsgd"], rel=1e-4)
 
 
 def test_the_ranking_on_a_task_that_no_longer_exists_is_not_replaced():

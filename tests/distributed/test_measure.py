@@ -24,7 +24,7 @@ SUITE = """\
 title = "Tuned for some seconds"
 run = { nodes = 3, rounds = "0.1 s", problem = { name = "quadratic", dim = 6 } }
 grid = { seed = [0, 1] }
-tune = { lr = [0.01, 0.2], seeds = [100], metric = "objective_gap" }
+tune = { lr = [0.01, 0.2], seeds = [100], extend = 0, metric = "objective_gap" }
 table = [{ name = "gap", values = ["objective_gap", "time"] }]
 method = [{ algorithm = "dsgd" }, { algorithm = "teleportation", tune = { active = [1, 2] } }]
 """

@@ -201,10 +201,10 @@ def test_an_earlier_checkpoint_with_floats_of_numpy_loads(tmp_path):
 
 
 @pytest.mark.parametrize("value", [SimpleNamespace(), np.array([None])])
-def test_other_objects_are_reported_at_the_first_checkpoint_and_never_loaded(value, tmp_path):
+def test_other_objects_are_refused_at_the_first_checkpoint_and_never_loaded(value, tmp_path):
     table = Table()
     table.other = value
-    with pytest.warns(tb.TeleportWarning, match=r"a restart could not load .*node0-3\.pt"):
+    with pytest.raises(tb.UserError, match=r"a restart could not load .*node0-3\.pt"):
         train_alone(tmp_path, 4, table)
     with pytest.raises(tb.UserError, match="cannot be loaded"):
         train_alone(tmp_path, 4, table)

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import dataclasses
 import random
-import warnings
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -280,26 +279,26 @@ def test_a_global_counter_is_refused_and_not_advanced_by_rehearsals() -> None:
         ),
     ],
 )
-def test_a_setting_that_the_step_ignores_is_named(step: Any, applied: str, setting: str) -> None:
+def test_a_setting_that_the_step_ignores_is_refused(step: Any, applied: str, setting: str) -> None:
     register(step)
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        record = tb.run(spec(**{setting: 0.5}))
-    assert record.made.ignored == ([] if setting in applied else [setting])
-    named = [f"never applies the run's {setting}" in str(each.message) for each in caught]
-    assert named == ([] if setting in applied else [True])
+    if setting in applied:
+        for rounds in (2, 12):  # a step may only apply it in later rounds
+            assert tb.run(spec(rounds=rounds, **{setting: 0.5})).status == "finished"
+    else:
+        with pytest.raises(tb.UserError, match=f"never applies the run's {setting}"):
+            tb.run(spec(**{setting: 0.5}))
 
 
-def test_a_start_that_drops_the_momentum_is_named_and_noted_below_the_table(tmp_path: Path) -> None:
+def test_a_start_that_drops_the_momentum_is_refused_before_any_run(tmp_path: Path) -> None:
     def step(_: Any, state: Any, r: Any) -> Any:
         return state | {"x": r.sgd_mix(state["x"], r.gradient(state["x"]), state.get("momentum"))}
 
     register(step, start=lambda _, x, *, momentum: {"x": x})
     run = {"nodes": 4, "problem": "quadratic", "lr": 0.1, "rounds": 4, "momentum": 0.5}
     suite = {"title": "T", "run": run, "method": [{"algorithm": "dsgd"}, {"algorithm": "mine"}]}
-    with pytest.warns(tb.TeleportWarning, match=r"its `start` leaves out .* super\(\)\.start"):
-        results = tb.run_suite(suite, tmp_path, progress=False)
-    assert "The setting momentum has no effect on Mine." in results.table("results").markdown()
+    with pytest.raises(tb.UserError, match=r"its `start` leaves out .* super\(\)\.start"):
+        tb.run_suite(suite, tmp_path, progress=False)
+    assert not [*tmp_path.rglob("*.jsonl*")]
 
 
 @pytest.mark.parametrize("attribute", ["activation", "communication"])

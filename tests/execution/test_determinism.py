@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +11,7 @@ import torch
 from forked import call_in_a_process
 
 from teleport_bench import RunSpec, native, run_fleet
-from teleport_bench.record import Store
+from teleport_bench.execution.device import repeatable
 
 MODELS: dict[str, dict[str, Any]] = {
     "quadratic": {"name": "quadratic", "dim": 50},
@@ -87,30 +85,16 @@ def test_results_depend_little_or_not_on_processes_threads_and_engines(
             assert further < (2e-3 if name == "lenet" else 1e-5), name
 
 
-@pytest.fixture
-def _indifferent_again() -> Iterator[None]:
-    yield
-    torch.use_deterministic_algorithms(False)
-    os.environ.pop("CUBLAS_WORKSPACE_CONFIG", None)
-
-
-@pytest.mark.usefixtures("_indifferent_again")
-@pytest.mark.parametrize("mode", MODES[-1:])
-def test_deterministic_changes_nothing_on_the_cpu_and_is_in_the_record(
-    texts: dict[str, str],
-    write: Callable[..., Path],
-    run: Callable[..., Any],
-    tmp_path: Path,
-    mode: str,
+@pytest.mark.parametrize(
+    ("device", "deterministic"), [("cuda", True), ("cuda", False), ("cpu", True)]
+)
+def test_only_runs_on_cuda_are_restricted_and_only_while_they_run(
+    device: str, deterministic: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    path = write(texts["digits"])
-    found = []
-    for folder, options in (("without", []), ("with", ["--deterministic"])):
-        done = run(path, "--compile", mode, *options, out=tmp_path / folder)
-        assert done.code == 0
-        assert torch.are_deterministic_algorithms_enabled() == bool(options)
-        found.append([*Store(tmp_path / folder / "tiny").every()])
-    without, within = found
-    assert [record.result() for record in without] == [record.result() for record in within]
-    assert all("deterministic" not in record.made.environment for record in without)
-    assert all(record.made.environment["deterministic"] for record in within)
+    monkeypatch.setattr(torch.backends.cudnn, "benchmark", True)
+    with repeatable(torch.device(device), deterministic=deterministic):
+        is_restricted = device == "cuda" and deterministic
+        assert torch.are_deterministic_algorithms_enabled() == is_restricted
+        assert torch.backends.cudnn.benchmark != is_restricted
+    assert not torch.are_deterministic_algorithms_enabled()
+    assert torch.backends.cudnn.benchmark

@@ -383,11 +383,13 @@ def test_tensors_that_a_module_or_loss_borrows_do_not_change() -> None:
         module[0].weight.data = weight
         return module  # type: ignore[no-any-return]
 
-    with pytest.warns(RuntimeWarning) as caught:
-        finished(
-            spec(make, lambda outputs, targets: F.cross_entropy(outputs / temperature, targets))
-        )
-    assert any("shape () that is not trained" in str(each.message) for each in caught)
+    def tempered(outputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+        return F.cross_entropy(outputs / temperature, targets)
+
+    with pytest.raises(tb.UserError, match=r"shape \(\) that would not be trained"):
+        tb.run(spec(make, tempered))
+    temperature.requires_grad_(False)  # as the error says
+    finished(spec(make, tempered))
     assert torch.equal(weight, torch.ones(4, 4))
     assert temperature.grad is None
 

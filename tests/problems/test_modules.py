@@ -350,9 +350,7 @@ def test_a_layer_that_is_used_twice_has_one_set_of_parameters() -> None:
 
 
 @pytest.mark.parametrize("registered", [False, True])
-def test_layers_that_torch_does_not_train_are_reported(
-    registered: bool, recwarn: pytest.WarningsRecorder
-) -> None:
+def test_layers_that_torch_does_not_train_are_refused(registered: bool) -> None:
     class Deep(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -363,9 +361,11 @@ def test_layers_that_torch_does_not_train_are_reported(
             scores: Tensor = self.layers[1](self.layers[0](x))
             return scores
 
-    tb.run(spec(posed(Deep)))
-    said = [str(warning.message) for warning in recwarn]
-    assert any("shape (6, 6) that is not trained" in text for text in said) != registered
+    if registered:
+        assert tb.run(spec(posed(Deep))).status == "finished"
+    else:
+        with pytest.raises(tb.UserError, match=r"shape \(6, 6\) that would not be .*ModuleList"):
+            tb.run(spec(posed(Deep)))
 
 
 def test_frozen_parameters_stay_and_other_buffers_must_not_change() -> None:

@@ -133,7 +133,7 @@ def test_a_method_without_a_space_searches_what_dsgd_does(per_seed):
     tb.ALGORITHMS.register("bare")(bare)
     written = source([0], ["dsgd", "bare"], per_seed=per_seed, topology=["ring", "hypercube"])
     of_dsgd, of_bare = (run.space for run in tb.Suite.from_source("each", written).planned())
-    assert (of_bare == of_dsgd) == per_seed
+    assert of_bare == of_dsgd
 
 
 @pytest.mark.parametrize(

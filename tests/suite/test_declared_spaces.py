@@ -45,9 +45,9 @@ def test_a_search_keeps_the_chosen_mean_and_pays_for_the_last_answer_of_a_server
     [
         ({}, True),
         ({"search_space": {}}, True),
-        ({"search_space": None}, False),
+        ({"search_space": None}, True),
         ({"step": lambda _, state, __: state}, False),
-        ({"momentum": True}, True),
+        ({"momentum": True}, False),  # its step then never applies the run's momentum
     ],
 )
 def test_subclasses_that_keep_the_buffer_search_the_momentum(members, has_momentum):
