@@ -62,7 +62,7 @@ def main(
                 {"algorithm": "dsgd"},
                 {"algorithm": "teleportation", "active": nodes // 4},
             ],
-            "tune": {"lr": list(lrs), "seeds": [100, 101], "metric": "validation_rmse"},
+            "tune": {"lr": list(lrs), "metric": "validation_rmse"},
             "table": [{"name": "error", "values": ["test_rmse", "test_mae"]}],
         },
     )

@@ -167,6 +167,7 @@ TUNED = (
 [tune]
 lr = [0.05, 0.1, 1e6]
 seeds = [100, 101]
+extend = 0
 metric = "objective_gap"
 """
 )

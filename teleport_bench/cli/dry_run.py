@@ -99,7 +99,8 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
             f"{n_runs:,} runs{' for each seed' * tune.per_seed}. Later stages depend on results, "
             "so the counts above leave them out, and their time is a guess."
         )
-    if untuned and (tune := suite.spec.tune) and tune.extend:
+    has_list = any(len(run.space.step_sizes) > 1 for run in suite.planned())
+    if untuned and has_list and (tune := suite.spec.tune) and tune.extend:
         print(
             f"Tuning may add up to {counted(tune.extend, 'learning rate')} at each end of a list. "
             "The counts and the time only include those that finished trials already call for."

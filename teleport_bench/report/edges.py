@@ -67,7 +67,7 @@ def _remedy_for_step_sizes(run: AnyRun, *, has_others: bool) -> str:
     strategy = (run.planned if isinstance(run, ReportedRun) else run).strategy
     if strategy is None or strategy.tune.trials:
         return WIDEN
-    remedy = "set extend = 3 in [tune], which adds learning rates as needed"
+    remedy = "remove extend = 0 from [tune], so that learning rates are added as needed"
     if extend := strategy.tune.extend:
         remedy = f"move the list of learning rates, or raise extend = {extend} in [tune]"
     return f"{remedy}, and list more values of the other settings" if has_others else remedy

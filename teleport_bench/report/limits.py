@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from teleport_bench.report.edges import notes_on_edges
+from teleport_bench.report.few_seeds import describe_seeds, too_few_tuning_seeds
 from teleport_bench.report.notes import Audience, Limit, Note
 from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.table import in_prose, listed
@@ -25,6 +26,7 @@ def limits_of(view: Results, rename: Mapping[str, str] = {}) -> list[Note]:
     """Return the notes on the runs of a table, whose methods may have other labels there."""
     return [
         *_ignored_settings(view.runs, rename),
+        *_few_tuning_seeds(view.runs),
         *notes_on_edges(view.suite, view.runs, view.choices),
         *_mixed_origins(view.runs),
     ]
@@ -42,11 +44,17 @@ def notes_of_suite(suite: Suite) -> list[Note]:
 
 
 def _ignored_settings(runs: Sequence[ReportedRun], rename: Mapping[str, str]) -> Iterator[Note]:
-    """Yield a note for each setting that the step of a user's method has not applied."""
+    """Yield a note for each setting that a user's step ignored, as earlier releases allowed."""
     ignored = ((key, run.label) for run in runs if run.record for key in run.record.made.ignored)
     for key, found in grouped(dict.fromkeys(ignored), lambda pair: pair[0]).items():
         names = [in_prose(rename.get(label, label)) for _, label in found]
         yield Limit(f"The setting {key} has no effect on {listed(names, len(names))}.")
+
+
+def _few_tuning_seeds(runs: Sequence[ReportedRun]) -> Iterator[Note]:
+    """Yield a note if other tuning seeds might well have led to other results."""
+    if words := describe_seeds(too_few_tuning_seeds(runs)):
+        yield Limit(f"Results rest on {words}, and their spread omits the variance of tuning.")
 
 
 def _mixed_origins(runs: Sequence[ReportedRun]) -> Iterator[Note]:

@@ -5,11 +5,12 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 
 from teleport_bench.core.errors import counted
 from teleport_bench.core.metrics import METRICS, PRICES
+from teleport_bench.report.few_seeds import describe_seeds
 from teleport_bench.report.ranks import is_ahead
 from teleport_bench.report.results import grouped
 from teleport_bench.report.statistics import (
@@ -51,6 +52,10 @@ class Side:
     """What it has paid, if the table shows that."""
     may_lead: bool = True
     """False for a variant of a method, such as one k, that only meets the best of its siblings."""
+    still_rises: bool = False
+    """Whether its tuning score rises towards an end of the learning rates that it has tried."""
+    too_few_seeds: int = 0
+    """The number of its tuning seeds, if chance may have decided its settings."""
 
 
 @dataclass(frozen=True)
@@ -62,6 +67,8 @@ class Match:
     """Where they are compared, in the form of `Side.settings`."""
     baseline_name: str = ""
     """What the baseline is called, if not by its own name: "the best D-SGD", for example."""
+    faults: Mapping[str, tuple[str, str]] = field(default_factory=dict)
+    """The faults that the two sides do not share: both values, by the name of the setting."""
 
     @property
     def method(self) -> str:
@@ -110,6 +117,8 @@ class Match:
             return "no common seeds"
         looks_equal = self.comparison.n == 1 and str(self.own) == str(self.other)
         leads = None if looks_equal else is_ahead(self.comparison)
+        if leads is not None and self.sides[leads].still_rises:  # the side that trails
+            return f"inconclusive ({self._who(not leads, leads)} needs more learning rates)"
         if leads is not None:
             return AHEAD if leads else BEHIND
         missed = self._who(self.own.summary.censored > 0, self.other.summary.censored > 0)
@@ -164,7 +173,7 @@ def verdict(
     Returns:
         For each pair of methods, a heading such as `A against B:`, and an indented line for each
         value of one setting. If a pair covers only a part of the table, its heading says which.
-        Empty if there are no comparisons.
+        A last line says if tuning had too few seeds. Empty if there are no comparisons.
     """
     has_one_seed = all(len(stat.by_seed) == 1 for m in matches for stat in (m.own, m.other))
     suffix = (f", in {metric}" if metric else "") + (", with one seed" if has_one_seed else "")
@@ -188,9 +197,23 @@ def verdict(
             continue
         for (method, baseline), of_pair in by_pair.items():
             key, groups = _by_one_setting(of_pair)
-            heading = f"{method} against {baseline}{coverage.of(of_pair, key)}{suffix}"
+            own, other = (_faults_of(of_pair, side) for side in (0, 1))
+            heading = f"{method}{own} against {baseline}{other}{coverage.of(of_pair, key)}{suffix}"
             lines += _paragraph(heading, groups)
+    too_few = max((side.too_few_seeds for match in matches for side in match.sides), default=0)
+    if too_few:
+        lines.append(f"This rests on {describe_seeds(too_few)}: others may give another verdict.")
     return "\n".join(lines)
+
+
+def _faults_of(matches: Sequence[Match], side: int) -> str:
+    """Write ` with message loss = 0.1 or 0.5` for the faults of one side that the other lacks."""
+    values: dict[str, dict[str, None]] = {}
+    for match in matches:
+        for name, of_sides in match.faults.items():
+            values.setdefault(name, {})[of_sides[side]] = None
+    equations = [f"{name} = {' or '.join(values[name])}" for name in values]
+    return f" with {listed(equations, len(equations))}" if equations else ""
 
 
 def _around_leaders(matches: Sequence[Match]) -> Iterator[list[Match]]:

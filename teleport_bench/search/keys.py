@@ -141,11 +141,11 @@ class Tune(TunedValues):
     than five says so."""
     metric: MetricName
     """The metric whose final value decides."""
-    extend: Annotated[int, Field(ge=0, le=MAX_STAGES), Absent(0)] = 0
+    extend: Annotated[int, Field(ge=0, le=MAX_STAGES), Absent(0)] = 3
     """How many learning rates tuning may add beyond each end of a list, at the ratio of its last
     two. It adds one while that end is the best, or beats its neighbour, and a lower one if all have
     diverged. A list of one learning rate stays as it is. It does not go with `trials`."""
-    margin: Annotated[float, Field(ge=0, le=1), Absent(0.0)] = 0.0
+    margin: Annotated[float, Field(ge=0, le=1), Absent(0.0)] = 0.01
     """If the next higher learning rate after the best one has diverged, the best one may diverge on
     a reported seed. Tuning then takes the best one without such a neighbour, if that loses less
     than this share of the progress since round 0. With 0, the best score always wins. It does not

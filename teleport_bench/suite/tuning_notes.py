@@ -1,4 +1,4 @@
-"""Warns if tuning can win by choosing an easier problem or a larger budget."""
+"""Finds tuned settings that can win by making the task easier, or by spending more."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.settings import RECORDED
 from teleport_bench.suite.tuned_costs import describe_unpaid, variants_along
 
-WARNINGS = {
+OF_MODEL = "problem.model"
+"""The part of a problem that a user may tune, such as its dropout: the data stay the same."""
+
+EFFECTS = {
     Condition.OBJECTIVE: "changes the objective, so each value is measured on a function of its "
     "own: tune it by a validation metric, or list it in [grid]",
     Condition.PROBLEM: "changes the problem, so the easiest one wins: list it in [grid]",
@@ -27,10 +30,31 @@ WARNINGS = {
 """What follows from tuning each condition. The number of nodes cannot be tuned."""
 
 
+def tuned_conditions(runs: Iterable[PlannedRun]) -> dict[str, str]:
+    """Find the tuned settings by which each method would choose the task that it is compared on.
+
+    Args:
+        runs: The reported runs of a suite.
+
+    Returns:
+        The reason why it is refused, for each tuned key that changes the data, the partition, the
+        faults, the target or the budget.
+    """
+    return {
+        tuned: f"{tuned} cannot be tuned, since it {EFFECTS[effect]}"
+        for run in _first_of_cells(runs)
+        for tuned in run.space.others
+        for key, effect in _conditions_changed_by(run, tuned).items()
+        if effect is not Condition.OBJECTIVE and not is_part(key, OF_MODEL)
+    }
+
+
 def warnings_on_tuning(
     runs: Iterable[PlannedRun], metric: str, equal: Equal = "rounds"
 ) -> list[str]:
     """Describe each tuned setting whose values are not compared on the same task.
+
+    Only a suite that an earlier release has stored can have any of `tuned_conditions`.
 
     Args:
         runs: The reported runs of a suite.
@@ -41,10 +65,7 @@ def warnings_on_tuning(
         A sentence for each such setting, with the methods that tune it and a remedy.
     """
     labels: dict[tuple[str, str], dict[str, None]] = {}
-    first: dict[str, PlannedRun] = {}  # only the first seed is sure to have all variants
-    for run in runs:
-        first.setdefault(run.cell, run)
-    for run in first.values():
+    for run in _first_of_cells(runs):
         for found in _unfair_settings(run, metric, equal):
             labels.setdefault(found, {})[run.label] = None
     return [
@@ -53,13 +74,26 @@ def warnings_on_tuning(
     ]
 
 
+def _first_of_cells(runs: Iterable[PlannedRun]) -> Iterable[PlannedRun]:
+    """Return the first run of each cell: only that seed is sure to have all variants."""
+    first: dict[str, PlannedRun] = {}
+    for run in runs:
+        first.setdefault(run.cell, run)
+    return first.values()
+
+
+def _conditions_changed_by(run: PlannedRun, tuned: str) -> dict[str, Condition]:
+    """Return the conditions that differ between the values of a tuned key, by their settings."""
+    return {key: effect for key in _changed_by(run, tuned) if (effect := condition_of(key))}
+
+
 def _unfair_settings(run: PlannedRun, metric: str, equal: Equal) -> Iterator[tuple[str, str]]:
     """Yield the tuned keys of a run that change its task or budget, each with its effect."""
     for tuned in run.space.others:
-        effects = {key: effect for key in _changed_by(run, tuned) if (effect := condition_of(key))}
+        effects = _conditions_changed_by(run, tuned)
         for key, effect in effects.items():
             if effect is not Condition.OBJECTIVE or _is_measured(key, run.spec, metric):
-                yield tuned, WARNINGS[effect]
+                yield tuned, EFFECTS[effect]
         if not effects and (unpaid := describe_unpaid(run, tuned, equal)):
             yield tuned, f"changes the budget, since {unpaid}, or list it in [grid]"
 

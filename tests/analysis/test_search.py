@@ -43,6 +43,7 @@ active = 2
 [tune]
 lr = [0.05, 0.1]
 seeds = [100, 101]
+extend = 0
 metric = "objective_gap"
 
 [[table]]

@@ -151,7 +151,7 @@ def test_merged_shards_store_the_same_choices(finished, bench):
     path, folder = finished("k")
     expected = json.loads((folder / "suite.json").read_text())["choices"]
     shutil.rmtree(folder)
-    for shard in ("1/2", "2/2", "1/2"):
+    for shard in ("1/2", "2/2") * 5:  # they meet after the list, and after each of three extensions
         bench("run", path, "--out", folder.parent, "--shard", shard, "--compile", "off")
     assert bench("merge", folder).code == 0
     assert json.loads((folder / "suite.json").read_text())["choices"] == expected
@@ -162,7 +162,7 @@ def test_the_trials_of_a_users_module_are_read_from_their_records(tmp_path):
     problem = tb.from_module(torch.nn.Linear(2, 1), data, data, loss="mse", batch_size=2)
     source = {"title": "Module", "method": [{"algorithm": "dsgd"}]}
     source["run"] = {"nodes": 2, "rounds": 2, "problem": problem}
-    source["tune"] = {"lr": [0.01, 0.1], "seeds": [100], "metric": "train_loss"}
+    source["tune"] = {"lr": [0.01, 0.1], "seeds": [100], "extend": 0, "metric": "train_loss"}
     results = tb.run_suite(source, tmp_path, compile="off", progress=False)
     assert results.suite.plan.choices
     assert results.tuning["status"].tolist() == ["finished"] * 2

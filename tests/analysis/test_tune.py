@@ -42,7 +42,7 @@ def make_suite(texts, metric=LOWER, lr=(0.1, 0.2, 0.4), seeds=(100, 101)):
     source["run"].pop("lr", None)
     source["grid"] = {"nodes": [4], "seed": [0, 1]}
     source["method"] = [{"algorithm": "dsgd"}, {"algorithm": "teleportation", "active": 1}]
-    source["tune"] = {"lr": list(lr), "seeds": list(seeds), "metric": metric}
+    source["tune"] = {"lr": list(lr), "seeds": list(seeds), "extend": 0, "metric": metric}
     source["table"] = [{"name": "results", "values": [metric], "pivot": "nodes"}]
     return Suite.from_source("hand", source)
 

@@ -15,7 +15,7 @@ from teleport_bench.suite.stored import from_json, to_json
 pytestmark = pytest.mark.usefixtures("undrawn")
 
 RUN = {"nodes": 4, "rounds": 12, "problem": {"name": "quadratic", "dim": 3}}
-TUNE = {"seeds": [100, 101], "metric": "objective_gap"}
+TUNE = {"seeds": [100, 101], "extend": 0, "metric": "objective_gap"}
 STEP_SIZES = [0.02, 0.1]
 MOMENTA = [0.0, 0.9, 0.5]
 
@@ -107,14 +107,13 @@ def test_a_claim_compares_methods_with_different_choices_and_an_untuned_one(tmp_
     assert all(case["resamples"] for case in cases)
 
 
-@pytest.mark.filterwarnings("ignore:.*changes the budget")
-def test_two_methods_may_choose_the_same_run_and_tune_its_length(tmp_path):
+def test_two_methods_may_choose_the_same_run(tmp_path):
     methods = [{"label": "a"}, {"label": "b", "tune": {"lr": [0.001, 0.1]}}]
-    run = {"algorithm": "dsgd", "nodes": 4, "problem": RUN["problem"]}
-    results = run_suite(suite_of(methods, {"lr": STEP_SIZES, "rounds": [2, 12]}, run=run), tmp_path)
+    run = {"algorithm": "dsgd", "nodes": 4, "problem": RUN["problem"], "rounds": 12}
+    results = run_suite(suite_of(methods, {"lr": STEP_SIZES}, run=run), tmp_path)
     assert results.runs["method"].tolist() == ["a", "a", "b", "b"]
     assert results.runs.index.nunique() == 2
-    assert results.tuning["rounds"].value_counts().to_dict() == {2: 8, 12: 8}
+    assert len(results.tuning) == 8
 
 
 def test_each_listed_step_size_has_its_own_choice_if_it_is_not_tuned():

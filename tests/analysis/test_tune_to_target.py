@@ -29,7 +29,7 @@ def source(rounds="4 s", equal="rounds", **tune):
         "network": {"compute": "10 ms", "latency": 0.001},
         "run": {"nodes": 8, "rounds": rounds, "problem": problem, "stop": stop},
         "method": [{"algorithm": "local_sgd"}],
-        "tune": {"seeds": [100], "metric": "rounds_to_target"} | lists | tune,
+        "tune": {"seeds": [100], "extend": 0, "metric": "rounds_to_target"} | lists | tune,
     }
 
 
@@ -65,14 +65,6 @@ def test_one_miss_is_worse_than_arriving_late_with_every_seed(tmp_path):
         records[spec.id] = stored[spec.id].model_copy(update={"reached_at": reached_at})
     (choice,) = choose(suite, records).values()
     assert choice.lr == 0.2
-
-
-def test_a_short_run_does_not_win_by_missing_the_target_early(tmp_path):
-    written = source(**{STEPS: [1]})
-    written["method"][0]["tune"] = {"rounds": [2, 400]}
-    tb.run_suite(tb.Suite.from_source("t", written), tmp_path, progress=False)
-    (choice,) = choose(*open_report(tmp_path / "t")).values()
-    assert choice.chosen["rounds"] == 400
 
 
 @pytest.mark.parametrize(

@@ -75,7 +75,7 @@ def test_tuning_by_a_validation_metric_is_refused_without_the_data():
         "title": "No validation",
         "run": {"nodes": 4, "rounds": 4, "problem": problem},
         "method": [{"algorithm": "dsgd"}],
-        "tune": {"lr": [0.1, 0.2], "seeds": [100], "metric": "validation_accuracy"},
+        "tune": {"lr": [0.1, 0.2], "seeds": [100], "extend": 0, "metric": "validation_accuracy"},
     }
     with pytest.raises(tb.UserError, match="does not report 'validation_accuracy', since its data"):
         tb.Suite.from_source("none", source)

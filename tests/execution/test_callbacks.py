@@ -156,7 +156,7 @@ def test_progress_of_an_enlarged_suite_only_counts_its_new_runs(monkeypatch, tmp
             "title": "Enlarged",
             "run": {"problem": "quadratic", "rounds": 10},
             "grid": {"nodes": nodes, "seed": [0, 1, 2]},
-            "tune": {"lr": [0.01, 0.1], "seeds": [100], "metric": "objective_gap"},
+            "tune": {"lr": [0.01, 0.1], "seeds": [100], "extend": 0, "metric": "objective_gap"},
             "method": [{"algorithm": "dsgd"}],
         }
         return tb.Suite.from_source("enlarged", source)

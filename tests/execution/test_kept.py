@@ -14,7 +14,7 @@ DATA = INPUTS, (INPUTS[:, 0] > 0).long()
 SUITE = """
 title = "Kept"
 run = { nodes = 3, rounds = 4, problem = { name = "quadratic", dim = 3 } }
-tune = { lr = [0.1, 0.2], seeds = [100], metric = "objective_gap" }
+tune = { lr = [0.1, 0.2], seeds = [100], extend = 0, metric = "objective_gap" }
 method = [{ algorithm = "dsgd" }, { algorithm = "teleportation", active = 2 }]
 """
 

@@ -9,7 +9,7 @@ SUITE = {
     "name": "times",
     "title": "Measured times",
     "run": {"nodes": 8, "rounds": 20, "eval_every": 2, "problem": "quadratic"},
-    "tune": {"lr": [0.01, 0.05], "seeds": [100], "metric": "distance_rows"},
+    "tune": {"lr": [0.01, 0.05], "seeds": [100], "extend": 0, "metric": "distance_rows"},
     "grid": {"seed": [0, 1]},
     "method": [
         {"algorithm": "teleportation", "active": 2, "label": "few"},

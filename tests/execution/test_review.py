@@ -36,7 +36,7 @@ grid.seed = [0, 1, 2]
 table = [{ name = "error", values = ["distance_rows"] }]
 """
 TUNED = SUITE.replace("lr = 0.1, ", "") + (
-    'tune = { lr = [0.01, 0.1, 0.3], seeds = [9], metric = "distance_rows" }\n'
+    'tune = { lr = [0.01, 0.1, 0.3], seeds = [9], extend = 0, metric = "distance_rows" }\n'
 )
 FOLDER = Path("results/s")
 RUN = ("run", "s.toml", "--plugin", "lazy.py", "--device", "cpu")
@@ -298,6 +298,7 @@ strategy = "climb"
 trials = 4
 lr = { low = 0.01, high = 0.3 }
 seeds = [7, 8, 9]
+extend = 0
 metric = "objective_gap"
 """
 

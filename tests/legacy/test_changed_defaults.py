@@ -149,3 +149,23 @@ def test_discarding_gradients_does_not_win_on_the_default_quadratic():
 def test_an_all_reduce_on_ones_own_network_pays_two_latencies():
     spec = tb.RunSpec(algorithm="allreduce", nodes=64, problem="quadratic", lr=0.1, rounds=1)
     assert tb.simulate(spec, tb.Network(**MACHINES), [1]).time[0] == pytest.approx(0.01 + 2 * 0.02)
+
+
+def test_a_folder_keeps_the_choices_from_before_lists_were_extended(tmp_path):
+    tune = {"lr": [0.001, 0.002], "seeds": [100], "metric": "objective_gap"}
+    keys = SUITE | {"run": {key: RUN[key] for key in RUN if key != "lr"}, "tune": tune}
+    earlier = {"tune": tune | {"extend": 0, "margin": 0}}
+    before = run(keys | earlier, tmp_path)
+    path = tmp_path / "s" / "suite.json"
+    content = json.loads(path.read_text())
+    content["suite"]["tune"] = tune
+    content["defaults"]["tune"]["extend"] = 0
+    del content["defaults"]["tune"]["margin"], content["choices"]
+    path.write_text(json.dumps(content))
+
+    assert tb.load_results(path.parent).records == before.records
+    more_seeds = {"grid": {"seed": [0, 1]}}
+    with pytest.raises(tb.UserError, match=r"add extend = 0 to \[tune\], and add margin = 0"):
+        run(keys | more_seeds, tmp_path)
+    after = run(keys | earlier | more_seeds, tmp_path)
+    assert (after.folder, after.runs.lr.tolist()) == (path.parent, [0.002, 0.002])

@@ -11,7 +11,7 @@ NAMES = tuple(f"validation_accuracy_{kind}" for kind in ("rows", "worst", "local
 
 
 def test_only_tuning_runs_evaluate_the_metric_of_tune(tmp_path):
-    tune = {"lr": [1e-4, 0.5], "seeds": [100], "metric": NAMES[0]}
+    tune = {"lr": [1e-4, 0.5], "seeds": [100], "extend": 0, "metric": NAMES[0]}
     source = {"title": "Tuned", "run": RUN, "method": [{"algorithm": "dsgd"}], "tune": tune}
     suite = tb.Suite.from_source("tuned", source)
     assert {run.spec.metrics for run in suite.tuning} == {NAMES[:1]}

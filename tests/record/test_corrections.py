@@ -33,7 +33,7 @@ than = "stopped"
 """
 SEARCH = """title = "Searched"
 run = { nodes = 6, rounds = 10, problem = { name = "quadratic", dim = 3 } }
-tune = { lr = [0.1, 0.2], seeds = [100], metric = "objective_gap" }
+tune = { lr = [0.1, 0.2], seeds = [100], extend = 0, metric = "objective_gap" }
 method = [{ algorithm = "teleportation", active = "search" }]
 """
 

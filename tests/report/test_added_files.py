@@ -8,7 +8,7 @@ import teleport_bench as tb
 from teleport_bench.report.build import build, result_sentence, terminal_summary
 
 RUN = {"nodes": 4, "problem": {"name": "quadratic", "dim": 3}, "rounds": 4}
-TUNE = {"lr": [0.05, 0.1], "seeds": [100], "metric": "objective_gap"}
+TUNE = {"lr": [0.05, 0.1], "seeds": [100], "extend": 0, "metric": "objective_gap"}
 BASE = {"title": "T", "run": RUN, "grid": {"seed": [0, 1]}, "tune": TUNE}
 BASE["method"] = [{"algorithm": "dsgd"}, {"algorithm": "allreduce"}]
 CLAIM = {"name": "a", "text": "A", "source": "assumed", "metric": "objective_gap"}

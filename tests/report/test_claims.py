@@ -591,6 +591,7 @@ def tuned(source, **more):
     source["tune"] = {
         "lr": [0.1, 0.2],
         "seeds": [*range(100, 105)],
+        "extend": 0,
         "metric": "objective_gap",
     } | more
 
@@ -664,6 +665,12 @@ def test_settings_tuned_on_fewer_than_five_seeds_are_not_enough(choosing):
     found = verdict(*choosing(seeds=[100, 101, 102, 103]))
     assert found.verdict == "not tested"
     assert "(tuning seeds: 4, at least 5 are needed)" in found.reason
+
+
+def test_a_claim_that_allows_fewer_tuning_seeds_says_so(choosing):
+    suite, records = choosing(seeds=[100, 101, 102, 103])
+    suite.spec.claim[0] = suite.spec.claim[0].model_copy(update={"min_tuning_seeds": 4})
+    assert verdict(suite, records).verdict.endswith("; only 4 tuning seeds")
 
 
 # What is written

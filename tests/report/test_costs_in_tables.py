@@ -4,6 +4,7 @@ import pytest
 from compared import GAP, A, B, cells_of, results_of, table_of
 
 import teleport_bench as tb
+from teleport_bench.record.corrections import LATEST
 from teleport_bench.report.items.tables import build_table
 from teleport_bench.report.results import Results
 from teleport_bench.report.table import Difference
@@ -23,6 +24,7 @@ def paid(make_record):
             ends = {
                 name: [0] * (len(made.curves[GAP]) - 1) + [cost] for name, cost in costs.items()
             }
+            made.made.code["corrections"] = LATEST  # or its bytes would be counted again
             return made.model_copy(update={"curves": {**made.curves, **ends}})
 
         return table_of(results_of(record, table=COSTS | table, score=lambda s: s.n_active, **keys))
@@ -92,10 +94,10 @@ def test_rows_with_different_k_never_look_alike(make_record, layout):
 def tuned(make_record):
     """Tabulate a tuned suite; `of_tuning` and `reported` give a spec its gap, or None."""
 
-    def tuned(methods, table, of_tuning, reported, grid=None):
+    def tuned(methods, table, of_tuning, reported, grid=None, **tune):
         source = {"title": "T", "method": methods, "grid": {"seed": [0, 1]} | (grid or {})}
         source["run"] = {"problem": {"name": "quadratic", "dim": 2}, "nodes": 4, "rounds": 4}
-        source["tune"] = {"lr": [0.1, 0.2], "seeds": [9], "metric": GAP}
+        source["tune"] = {"lr": [0.1, 0.2], "extend": 0, "metric": GAP} | tune
         source["table"] = [{"name": "t", "values": [GAP]} | table]
         suite = tb.Suite.from_source("t", source)
         gaps = ((run.spec, of_tuning(run.spec)) for run in suite.tuning)
@@ -176,6 +178,67 @@ def test_no_baseline_is_the_best_while_one_is_not_tuned_yet(tuned):
     table = tuned([A, *BASELINES], BEST, lambda s: None if s.momentum else 1.0, heavy_is_worse)
     assert table.headline == "A against the best B: runs are missing"
     assert not table.marked
+
+
+def test_the_best_of_baselines_that_each_fix_another_graph(tuned):
+    baselines = [B | {"label": f"B, {graph}", "topology": graph} for graph in ("star", "complete")]
+
+    def gap(spec):
+        return {"ring": 1.0, "star": 4.0, "complete": 2.0}[spec.topology["name"]]
+
+    table = tuned([A, *baselines], BEST, gap, gap)
+    assert table.headline == "A against the best B: ahead by a factor of 2.0"
+
+
+def gap_of_method(spec):
+    return 1.0 if spec.algorithm["name"] == A["algorithm"] else 2.0
+
+
+@pytest.mark.parametrize(
+    ("n_seeds", "words"), [(1, "one tuning seed"), (4, "4 tuning seeds"), (5, "")]
+)
+def test_a_verdict_from_few_tuning_seeds_says_so_in_every_form(tuned, n_seeds, words):
+    seeds = [*range(9, 9 + n_seeds)]
+    table = tuned([A, B], {"difference": ["A", "B"]}, gap_of_method, gap_of_method, seeds=seeds)
+    assert table.headline.startswith("A against B: ahead by a factor of 2.0")
+    for text in (table.headline, table.markdown(), table.latex_float()):
+        assert (f"only {words}" in " ".join(text.split())) == bool(words)
+
+
+@pytest.mark.parametrize(
+    ("rising", "rates", "outcome"),
+    [
+        (B, [0.1, 0.2], "inconclusive (B needs more learning rates)"),
+        (A, [0.1, 0.2], "ahead by a factor of 2.0"),  # more rates could only add to its lead
+        (B, [0.1], "ahead by a factor of 2.0"),  # a single rate is fixed
+    ],
+)
+def test_no_method_loses_while_its_score_still_rises(tuned, rising, rates, outcome):
+    def of_tuning(spec):
+        return 1 / spec.lr if spec.algorithm["name"] == rising["algorithm"] else 1.0
+
+    for pair in (["A", "B"], []):
+        table = tuned([A, B], {"difference": pair}, of_tuning, gap_of_method, lr=rates)
+        assert outcome in table.headline
+
+
+def test_a_verdict_across_faults_names_those_of_both_sides(make_record):
+    methods = [A, B | {"grid": {"message_loss": [0.1, 0.5]}}]
+    results = results_of(make_record, methods, {"difference": ["A", "B"]}, score=gap_of_method)
+    heading, *lines = table_of(results).headline.splitlines()
+    assert heading == "A with message loss = 0 against B with message loss = 0.1 or 0.5:"
+    assert len(lines) == 2
+
+
+def test_no_cost_is_rounded_to_zero(paid):
+    form = {"scale": {"bytes_total": 1e-9}, "format": {"bytes_total": "{:,.0f}"}}
+    assert [row[-1] for row in paid(form, size=1e6).format_cells()] == ["0.004", "0.016", "×0.25"]
+
+
+def test_costs_that_vary_with_the_seed_have_no_interval_if_their_ratio_does_not(paid):
+    table = paid({}, spread=0.1, methods=[A | {"active": 4}, B])
+    own, _, ratio = (row[-1] for row in table.format_cells())
+    assert ("±" in own, ratio) == (True, "equal")
 
 
 def test_an_exact_label_wins_over_a_pattern(tuned):

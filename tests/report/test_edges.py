@@ -17,7 +17,7 @@ method = [
   { algorithm = "dsgd", tune = { lr = [0.0001, 0.001] } },
   { algorithm = "teleportation", label = "T", tune = { active = [2, 4, 8] } },
 ]
-tune = { lr = [0.001, 0.2, 100.0], seeds = [100], metric = "objective_gap" }
+tune = { lr = [0.001, 0.2, 100.0], seeds = [100], extend = 0, metric = "objective_gap" }
 table = [
   { name = "all", values = ["objective_gap"] },
   { name = "inside", values = ["objective_gap"], methods = ["T"] },
@@ -50,7 +50,7 @@ def test_the_terminal_and_the_affected_tables_name_the_edge(run, tmp_path, monke
 def test_a_list_of_k_of_which_none_fits_is_refused():
     source = {"title": "k", "run": {"nodes": 4, "rounds": 2, "problem": "quadratic", "lr": 0.1}}
     source["method"] = [{"algorithm": "teleportation", "tune": {"active": [8, 16]}}]
-    source["tune"] = {"seeds": [9], "metric": "objective_gap"}
+    source["tune"] = {"seeds": [9], "extend": 0, "metric": "objective_gap"}
     with pytest.raises(tb.UserError, match="active"):
         tb.Suite.from_source("k", source)
 

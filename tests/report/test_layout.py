@@ -294,7 +294,7 @@ def test_a_method_has_one_colour_in_all_figures(results, drawn):
 def test_the_search_for_k_has_the_colour_of_its_method(tmp_path):
     suite = {"title": "Search", "method": [METHODS[1] | {"active": "search"}]}
     suite["run"] = {"problem": "quadratic", "nodes": 4, "rounds": 3}
-    suite["tune"] = {"lr": [0.1, 0.2], "seeds": [9], "metric": "objective_gap"}
+    suite["tune"] = {"lr": [0.1, 0.2], "seeds": [9], "extend": 0, "metric": "objective_gap"}
     suite["style"] = {"colours": {"T": "#123456"}, "formats": []}
     loaded = tb.run_suite(suite, tmp_path, progress=False)
     *_, drawing, _ = search.content(Results.of(loaded.suite, loaded.records))

@@ -91,7 +91,7 @@ SOURCE: dict[str, Any] = {
     "run": {"rounds": 20, "problem": {"name": "quadratic", "dim": 3}},
     "grid": {"nodes": [4]},
     "method": [{"algorithm": "dsgd"}],
-    "tune": {"lr": [0.1, 0.2], "seeds": [100], "metric": "objective_gap"},
+    "tune": {"lr": [0.1, 0.2], "seeds": [100], "extend": 0, "metric": "objective_gap"},
     "table": [{"name": "gap", "values": ["objective_gap"]}],
 }
 

@@ -25,7 +25,7 @@ def suite_on(*data):
             "problem": {"name": "classification", "model": "logistic"},
         },
         "grid": {"problem.data": list(data)},
-        "tune": {"lr": [0.1, 1.0], "seeds": [100], "metric": "validation_accuracy"},
+        "tune": {"lr": [0.1, 1.0], "seeds": [100], "extend": 0, "metric": "validation_accuracy"},
         "table": [{"name": "t", "values": ["test_accuracy"], "rows": ["problem.data"]}],
     }
 

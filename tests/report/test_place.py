@@ -189,7 +189,7 @@ title = "Search"
 method = [{ algorithm = "dsgd" }]
 run = { nodes = 4, rounds = 8, problem = "quadratic" }
 table = [{ name = "t", values = ["distance_rows"] }]
-tune = { lr = [0.001, 0.01], seeds = [100], metric = "distance_rows" }
+tune = { lr = [0.001, 0.01], seeds = [100], extend = 0, metric = "distance_rows" }
 """
 
 

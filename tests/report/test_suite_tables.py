@@ -180,7 +180,7 @@ def test_a_suite_without_a_table_shows_its_results_and_names_base_graphs(run, wr
 method = [{ algorithm = "dsgd" }]
 run = { nodes = 4, rounds = 3, problem = "quadratic" }
 grid = { topology = ["ring", "base-2", "base-3"] }
-tune = { lr = [0.01, 0.1], seeds = [9], metric = "objective_gap" }
+tune = { lr = [0.01, 0.1], seeds = [9], extend = 0, metric = "objective_gap" }
 """
     printed = run(write(text, "bare")).out
     assert "Final results" in printed

@@ -45,6 +45,11 @@ def test_a_suite_with_a_metric_that_is_nan(tmp_path, monkeypatch):
     assert json.loads(line)["curves"]["test_precision"][0] is None
     assert "nan" not in tb.Record.model_validate_json(line)._repr_html_().split("<svg", 1)[1][:200]
 
-    tune = {"lr": [1e-60, 0.5], "seeds": [100], "metric": "validation_precision"}  # 0 in float32
+    tune = {
+        "lr": [1e-60, 0.5],
+        "seeds": [100],
+        "extend": 0,
+        "metric": "validation_precision",
+    }  # 0 in float32
     tuned = settings | {"method": [{"algorithm": "dsgd"}], "tune": tune, "figure": []}
     assert set(tb.run_suite(tb.Suite.from_source("tuned", tuned), out=tmp_path).runs["lr"]) == {0.5}

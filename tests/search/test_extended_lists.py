@@ -80,10 +80,10 @@ def test_added_rates_are_the_floats_that_one_would_type(end, inner, expected):
 def test_it_makes_the_runs_and_the_choice_of_the_longer_list(bench, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("short.toml").write_text(SUITE)
-    Path("long.toml").write_text(SUITE.replace("], extend = 3", ", 0.05, 0.1, 0.2]"))
+    Path("long.toml").write_text(SUITE.replace("], extend = 3", ", 0.05, 0.1, 0.2], extend = 0"))
     assert "may add up to 3 learning rates" in bench("run", "short.toml", "--dry-run").out
     assert "raise extend = 3 in [tune]" in bench("run", "short.toml").err
-    assert "so set extend = 3 in [tune]" in bench("run", "long.toml").err
+    assert "so remove extend = 0 from [tune]" in bench("run", "long.toml").err
     short, long = (tb.load_results(f"results/{name}") for name in ("short", "long"))
     assert short.records.keys() == long.records.keys()
     assert short.runs["lr"].tolist() == [0.2]
@@ -97,13 +97,13 @@ def test_it_makes_the_runs_and_the_choice_of_the_longer_list(bench, tmp_path, mo
     assert tb.load_results("results/other").records == short.records
 
 
-def test_adding_the_key_only_makes_the_new_runs(bench, tmp_path, monkeypatch):
+def test_raising_the_key_only_makes_the_new_runs(bench, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    Path("suite.toml").write_text(SUITE.replace("extend = 3,", ""))
+    Path("suite.toml").write_text(SUITE.replace("extend = 3", "extend = 0"))
     bench("run", "suite.toml")
     before = tb.load_results("results/suite")
     Path("suite.toml").write_text(SUITE)
-    assert "tune.extend was not there and is 3" in bench("report", "suite.toml").err
+    assert "tune.extend was 0 and is 3" in bench("report", "suite.toml").err
     plan = bench("run", "suite.toml", "--dry-run").out
     assert ["all", "1", "1"] in [line.split() for line in plan.splitlines()]
     bench("run", "suite.toml")
@@ -125,6 +125,16 @@ def test_it_goes_down_from_rates_that_all_diverge_with_every_other_value(tmp_pat
     assert results.tuning.groupby("lr").size().to_dict() == {0.1: 2, 10: 2, 1e3: 2, 1e5: 2}
     assert results.runs["lr"].tolist() == [0.1]
     assert math.isfinite(results.runs["objective_gap"].item())
+
+
+def test_the_shortest_tune_extends_its_list_on_five_seeds_that_are_not_reported(tmp_path):
+    source = {"title": "Short", "method": [{"algorithm": "dsgd"}], "grid": {"seed": [0, 100]}}
+    source["run"] = {"nodes": 4, "rounds": 10, "problem": {"name": "quadratic", "dim": 3}}
+    source["tune"] = {"lr": [0.001, 0.002], "metric": "objective_gap"}
+    results = tb.run_suite(source, tmp_path, progress=False)
+    seeds = results.tuning.groupby("lr").seed.nunique()
+    assert seeds.to_dict() == dict.fromkeys([0.001, 0.002, 0.004, 0.008, 0.016], 5)
+    assert {*results.tuning.seed}.isdisjoint(results.runs.seed)
 
 
 def test_a_search_for_k_is_extended_with_its_separate_runs(bench, tmp_path, monkeypatch):

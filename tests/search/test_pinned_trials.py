@@ -21,6 +21,7 @@ from teleport_bench.suite.sources import read_source
 
 PINS = json.loads(Path(__file__).with_name("pinned_trials.json").read_text("utf-8"))
 
+AS_PINNED = {"extend": 0, "margin": 0}
 UNSHIFTED = {"name": "quadratic", "draw_optimum": False}
 RANGE = {"low": 0.01, "high": 1.0, "log": True}
 STEPS = {"low": 1, "high": 8, "log": True, "integer": True}
@@ -49,7 +50,9 @@ def source_of(methods, tune, run=(), **keys):
         "network": {"name": "datacenter-v2", "compute": "10 ms", "form": "simple"},
         "run": {"nodes": 4, "rounds": 20, "problem": UNSHIFTED | {"dim": 3}} | dict(run),
         "method": [each if isinstance(each, dict) else {"algorithm": each} for each in methods],
-        "tune": {"seeds": [100, 101], "metric": "objective_gap", "runners_up": True} | tune,
+        "tune": {"seeds": [100, 101], "metric": "objective_gap", "runners_up": True}
+        | AS_PINNED
+        | tune,
     }
 
 

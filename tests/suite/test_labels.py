@@ -77,11 +77,3 @@ def test_braces_in_the_label_of_an_algorithm_are_kept(text):
     run = {"nodes": 4, "active": 2, "rounds": 2, "lr": 0.1, "problem": "quadratic"}
     source = {"title": "T", "run": run, "method": [{"algorithm": "mine"}]}
     assert tb.Suite.from_source("t", source).planned()[0].label == f"{text}, k=2"
-
-
-def test_the_label_of_a_method_that_tunes_a_fault_leaves_the_defaults_of_other_runs():
-    run = {"nodes": 4, "problem": "quadratic", "lr": 0.1, "rounds": 5}
-    tune = {"away.share": [0.0, 0.2], "seeds": [100], "metric": "objective_gap"}
-    source = {"title": "Away", "method": [{"algorithm": "dsgd"}], "tune": tune}
-    tb.Suite.from_source("away", source | {"run": run | {"away": {"spell": 2}}})
-    assert tb.RunSpec(algorithm="dsgd", **run).settings()["away"] == {"share": 0.0}

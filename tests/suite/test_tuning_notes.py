@@ -27,8 +27,6 @@ def notes(lists: dict[str, Any], metric: str = "objective_gap", **run: Any) -> l
 @pytest.mark.parametrize(
     ("key", "values", "run", "effect"),
     [
-        ("weight_decay", [0.0, 0.1], {}, "objective"),
-        ("problem.l2", [0.01, 0.1], {"problem": DIGITS}, "objective"),
         ("problem.zeta2", [0.0, 1.0], {}, "problem"),
         ("problem", [{"name": "quadratic", "dim": d} for d in (2, 3)], {}, "problem"),
         ("problem.partition.alpha", [0.1, 10.0], DIRICHLET, "problem"),
@@ -42,6 +40,27 @@ def notes(lists: dict[str, Any], metric: str = "objective_gap", **run: Any) -> l
         ("algorithm.slow", [0.0, 0.5], {"algorithm": "ad_psgd"}, "faults"),
         ("stop.value", [0.1, 0.2], STOP, "target"),
         ("rounds", [8, 16], {}, "budget"),
+        ("problem.data", ["digits", "mnist5k"], {"problem": DIGITS}, "problem"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_a_condition_cannot_be_tuned(key, values, run, effect):
+    with pytest.raises(tb.UserError, match=rf"{key} cannot be tuned.* the {effect}.*\[grid\]"):
+        notes({"clip": [0.0, 0.5], key: values}, **run)
+
+
+def test_a_range_of_a_condition_is_refused_too():
+    run = {"algorithm": "dsgd", "nodes": 4, "rounds": 8, "lr": 0.1, "problem": "quadratic"}
+    tune = {"trials": 4, "metric": "objective_gap", "noise": {"low": 0.0, "high": 0.1}}
+    with pytest.raises(tb.UserError, match="noise cannot be tuned"):
+        tb.Suite.from_source("t", {"title": "T", "run": run, "method": [{}], "tune": tune})
+
+
+@pytest.mark.parametrize(
+    ("key", "values", "run", "effect"),
+    [
+        ("weight_decay", [0.0, 0.1], {}, "objective"),
+        ("problem.l2", [0.01, 0.1], {"problem": DIGITS}, "objective"),
         ("algorithm.local_steps", [1, 2], LOCAL, "budget"),
         ("problem.batch_size", [2, 4], BATCHES, "budget"),
         ("topology", ["ring", "complete"], {}, "budget"),

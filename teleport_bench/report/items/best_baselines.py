@@ -39,8 +39,9 @@ def against_the_best(candidates: Sequence[Comparison], view: Results) -> list[Co
         view: The runs of the table, and the results of their tuning.
 
     Returns:
-        One comparison for each cell that has a baseline with the same graph, problem, n and budget.
-        A cell without a graph has one for each graph, and a sweep of faults one for each value.
+        One comparison for each cell that has a baseline with the same problem, n and budget.
+        Baselines on its own graph come first. A cell without a graph has one for each graph, and
+        a sweep of faults one for each value.
     """
     tune = view.suite.spec.tune
     if tune is None:
@@ -49,9 +50,14 @@ def against_the_best(candidates: Sequence[Comparison], view: Results) -> list[Co
 
     def is_eligible(comparison: Comparison) -> bool:
         keys = (k for k in comparison.differs if condition_of(k) in OF_TASK or k in of_objective)
-        return comparison.agrees_in([GRAPH, *keys])
+        return comparison.agrees_in(keys)
 
-    eligible = [*filter(is_eligible, candidates)]
+    eligible: list[Comparison] = []
+    for of_cell in grouped(
+        filter(is_eligible, candidates), lambda c: c.method.configuration
+    ).values():
+        # Only methods that fix their graphs meet on different ones.
+        eligible += [each for each in of_cell if each.agrees_in([GRAPH])] or of_cell
     swept = {key for each in eligible for key in each.baseline.roles.swept}
     conditions = sorted(key for key in swept if condition_of(key) and not is_part(key, "problem"))
 

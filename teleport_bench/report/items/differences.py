@@ -29,7 +29,8 @@ def difference_of(a: Stat, b: Stat) -> Cell:
     if paired.effect is None or paired.low is None or paired.high is None:
         return "no interval"
     is_narrow = not paired.ratio or paired.high <= NARROW * paired.low
-    is_exact = a.is_exact and b.is_exact and is_narrow
+    # Costs that vary with the seed may still have one ratio, as under the same outages.
+    is_exact = is_narrow and ((a.is_exact and b.is_exact) or (a.is_cost and paired.ratio))
     text = format_advantage(metric, paired, _ratio_format(paired, a), is_exact=is_exact)
     if not paired.ratio and math.isfinite(half_width := (paired.high - paired.low) / 2):
         size = a.format(abs(paired.effect))

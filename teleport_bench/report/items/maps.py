@@ -181,7 +181,7 @@ def _table(results: Results, spec: MapSpec, by_place: Cells) -> Table:
     heads = {"score": what, "advantage": f"advantage of {spec.focus}"}
     warnings = _notes_on_seeds(by_place.values())
     compared = [each for contest in by_place.values() for each in contest.comparisons]
-    meetings = Meetings(view.runs, by_cell, titles_of_values=spec.rename)
+    meetings = Meetings(view.runs, by_cell, view.choices, titles_of_values=spec.rename)
     matches = [*map(meetings.match, _judged(compared, spec))]
     notes: list[str] = [
         Legend("One seed." if warnings else "Mean ± sample standard deviation over the seeds."),

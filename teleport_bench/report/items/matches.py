@@ -6,15 +6,18 @@ import dataclasses
 import math
 from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 
-from teleport_bench.core.metrics import METRICS, PRICES
+from teleport_bench.core.dotted_keys import is_part
+from teleport_bench.core.metrics import METRICS, PRICES, setting
+from teleport_bench.report.few_seeds import too_few_tuning_seeds
 from teleport_bench.report.items.best_baselines import against_the_best, name_of
 from teleport_bench.report.items.cells import Configuration
 from teleport_bench.report.layout import Titles, unnamed_axes
 from teleport_bench.report.results import ReportedRun, Results, grouped
 from teleport_bench.report.table import Stat, in_prose
 from teleport_bench.report.verdict import Match, Side, verdict
+from teleport_bench.search.choice import Tuned
 from teleport_bench.suite.comparisons import Comparison, Pair, comparisons, explain_unmet, variants
-from teleport_bench.suite.effects import condition_of
+from teleport_bench.suite.effects import Condition, condition_of
 from teleport_bench.suite.items import TableSpec
 from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.roles import GRAPH, Role, overlaps
@@ -37,6 +40,7 @@ class Meetings:
         self,
         runs: Sequence[ReportedRun],
         stats: Mapping[Hashable, Sequence[Stat]],
+        choices: Mapping[str, Tuned],
         *,
         names: Mapping[str, str] = {},
         titles_of_values: Mapping[str, str] = {},
@@ -53,8 +57,15 @@ class Meetings:
             settings = {axis: self._phrase(axis, value_of(cell.settings, axis)) for axis in swept}
             result, *costs = stats[key]
             name = names.get(cell.label, cell.label)
+            tuned = (choices[run.search_key] for run in of_cell if run.search_key in choices)
             self._sides[key] = Side(
-                name, result, settings, costs, cell.label not in lesser_variants
+                name,
+                result,
+                settings,
+                costs,
+                may_lead=cell.label not in lesser_variants,
+                still_rises=any(choice.still_rises for choice in tuned),
+                too_few_seeds=too_few_tuning_seeds(of_cell),
             )
 
     @property
@@ -77,7 +88,21 @@ class Meetings:
         own, other = (
             self._sides[c.configuration] for c in (comparison.method, comparison.baseline)
         )
-        return Match((own, other), settings, baseline_name)
+        return Match((own, other), settings, baseline_name, self._unequal_faults(comparison))
+
+    def _unequal_faults(self, comparison: Comparison) -> dict[str, tuple[str, str]]:
+        """Return the values of both sides for each fault in which they differ, by its name."""
+        faults = {}
+        for key in comparison.differs:
+            values = [
+                value_of(cell.written, key) for cell in (comparison.method, comparison.baseline)
+            ]
+            # The made-up slow nodes of one algorithm are no fault that the other one is spared.
+            is_own_option = is_part(key, "algorithm") and None in values
+            if condition_of(key) is Condition.FAULTS and not is_own_option:
+                own, other = ("none" if v is None else self._titles.of(key, v) for v in values)
+                faults[setting(key).short] = own, other
+        return faults
 
     def _phrase(self, key: str, value: Scalar | None) -> str:
         return self._titles_of_values.get(show(value), self._titles.phrase(key, value))
@@ -94,6 +119,7 @@ class TableComparisons:
 
     def __init__(self, view: Results, spec: TableSpec) -> None:
         self._spec = spec
+        self._choices = view.choices
         self._labels = {run.method: None for run in view.runs}
         self._runs = view.runs if len(self._labels) > 1 else _split_only_method(view.runs, spec)
         by_cell = grouped(self._runs, lambda run: run.planned.configuration)
@@ -165,7 +191,9 @@ class TableComparisons:
             key: [cell.stats[name] for name in shown] for key, cell in self._cells.items()
         }
         lesser = {each.method.label for each in self._with_best_variants(metric)}
-        meetings = Meetings(self._runs, stats, names=spec.rename, lesser_variants=lesser)
+        meetings = Meetings(
+            self._runs, stats, self._choices, names=spec.rename, lesser_variants=lesser
+        )
         matches = []
         unmet = []
         for pair, of_pair in self.asked[metric].items():

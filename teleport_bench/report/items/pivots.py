@@ -268,7 +268,7 @@ def _warn_of_unpaired(compared: TableComparisons) -> Iterator[Note]:
     """Yield a warning for each pair of `difference` that is compared in none of the metrics."""
     for method, baseline in compared.unpaired:
         advice = (
-            f"There is no difference between {in_prose(method)} and {in_prose(baseline)}, since "
+            f"{in_prose(method)} cannot be compared with {in_prose(baseline)}, since "
             f"they have {NO_PAIR}: give them common settings, or remove difference."
         )
         yield Note(advice, Audience.AUTHOR)

@@ -38,7 +38,7 @@ from teleport_bench.report.results import (
     swept_apart,
 )
 from teleport_bench.report.statistics import UNKNOWN, Result, compare, summarise
-from teleport_bench.report.table import Cell, Table, Titled, equation, label_of, percent
+from teleport_bench.report.table import Cell, Table, Titled, equation, label_of, percent, rounded
 from teleport_bench.search.choice import Tuned
 from teleport_bench.search.keys import Tune
 from teleport_bench.search.races import Trial
@@ -242,13 +242,13 @@ def _build_details(results: Results, spec: TableSpec, compared: TableComparisons
         row |= {key: "" for key in COST_COLUMNS if key not in stats}
         if finals := [run.final for run in runs if run.status == "finished"]:
             if "gradients" not in stats:
-                row["gradients"] = round(np.mean([final["gradients"] for final in finals]))
+                row["gradients"] = rounded(
+                    np.mean([final["gradients"] for final in finals]), "{:.0f}"
+                )
             megabytes = np.mean([final["bytes_per_node"] for final in finals]) / 1e6
-            row["megabytes_per_node"] = round(megabytes, 2)  # numpy rounds 0.735 up
+            row["megabytes_per_node"] = rounded(megabytes, "{:.2f}")
             if np.isnan(megabytes):
                 row["megabytes_per_node"] = Titled("", UNKNOWN)
-            elif megabytes and not row["megabytes_per_node"]:
-                row["megabytes_per_node"] = Titled("0.0", f"{megabytes:.2g}")
         if has_limits:
             row["limit"] = name_limits(runs)
         rows.append(row)
