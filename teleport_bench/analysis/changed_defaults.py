@@ -13,9 +13,9 @@ from teleport_bench.conditions.network import Network
 from teleport_bench.core.errors import UserError
 from teleport_bench.search.keys import OF_LISTS
 from teleport_bench.spec.run import canonical
-from teleport_bench.suite.defaults import defaults_for
+from teleport_bench.suite.defaults import as_then, defaults_for
 from teleport_bench.suite.keys import depends_on_network
-from teleport_bench.suite.networks import networks_of
+from teleport_bench.suite.networks import networks_of, without_notes
 from teleport_bench.suite.suite import Suite, plan_again
 
 COMPARED_ROUNDS = 16
@@ -33,11 +33,15 @@ def lines_that_keep(stored: Suite, suite: Suite) -> list[str]:
         An instruction for each earlier default on which the results of both depend.
     """
     todays = defaults_for(stored.source, {})
+    as_stored = as_then(suite.source, stored.source, stored.plan.rules.defaults)
+    # An unchanged suite begins with the same trials, and so takes over the stored choices.
+    kept = OF_LISTS if without_notes(as_stored) == without_notes(stored.source) else ()
     return [
         _instruction(owner, key, value)
         for owner, values in stored.plan.rules.defaults.items()
         for key, value in values.items()
-        if (owner != "network" or _uses_network(suite))
+        if (owner != "tune" or key not in kept)
+        and (owner != "network" or _uses_network(suite))
         and _depends_on(suite, owner, key, value)
         and _depends_on(stored, owner, key, todays[owner][key])
     ]

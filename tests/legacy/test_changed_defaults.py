@@ -163,7 +163,7 @@ def test_a_folder_keeps_the_choices_from_before_lists_were_extended(tmp_path):
     del content["defaults"]["tune"]["margin"], content["choices"]
     path.write_text(json.dumps(content))
 
-    assert tb.load_results(path.parent).records == before.records
+    assert run(keys, tmp_path).records == before.records
     more_seeds = {"grid": {"seed": [0, 1]}}
     with pytest.raises(tb.UserError, match=r"add extend = 0 to \[tune\], and add margin = 0"):
         run(keys | more_seeds, tmp_path)

@@ -12,6 +12,11 @@ fashion_slow_links fashion_slow_machines"""
 WIDENED = """ad_psgd_async choco_sgd deep_squeeze demo diloco eager_diloco momentum_tracking moshpit
 motef noloco proxskip relaysgd streaming_diloco"""
 
+ONE_HOP = "Bytes counted a teleport in two hops, although the run makes one."
+TELEPORTING = """teleportation; ahead; compressed; adamw; dirichlet; stays; paper; epochs;
+own_holders; ending; accumulate, tokens; teleportation_ahead, momentum; float64 sampled_aggregator;
+float64 teleportation, all"""
+
 ONE_LOCAL_STEP = "TELEPORTATION's one local step was printed as none."
 
 CHANGED: dict[str, str] = {
@@ -39,6 +44,12 @@ CHANGED: dict[str, str] = {
         ),
         "They offered the faulty rules of earlier releases as options.",
     ),
+    **{
+        f"command {command} --deterministic: default": "Runs on CUDA are repeatable by default."
+        for command in ("run", "tune", "rank")
+    },
+    **{f"programs, run {run.strip()}, bytes_": ONE_HOP for run in TELEPORTING.split(";")},
+    "programs, ignored_setting, ignored:": "A record would state a momentum that had no effect.",
     "programs, convex_anew, gap.csv, row 3, algorithm.local_steps:": ONE_LOCAL_STEP,
     **{
         f"programs, search_spaces, {method}:": "A method has one space, that of the local search."
@@ -63,6 +74,10 @@ CHANGED: dict[str, str] = {
 """What programs get otherwise than from the latest release. A new release empties it."""
 
 CORRECTED: dict[str, str] = {
+    **{
+        f"{release}, launch_checkpoint, gap.csv, row 0, bytes_per_node_mean:": ONE_HOP
+        for release in ("588b8d65", "fa1aa09f")
+    },
     **{
         f"{release}, convex_folder, {step}, gap.csv, row 3, algorithm.local_steps:": ONE_LOCAL_STEP
         for release in ("a7cd79ad", "9f1a6881")

@@ -27,6 +27,12 @@ def command(*words, code=0, new=None):
     return text
 
 
+def as_pinned(column, cell):
+    """Round the megabytes of a table as the releases did. Its CSV file now has all digits."""
+    is_rounded = column == "megabytes_per_node" and isinstance(cell, float)
+    return round(cell, 2) if is_rounded else cell
+
+
 def content(folder, results=None):
     """Final values by run id, every cell of the tables, the verdicts, and the names of files."""
     results = tb.load_results(folder) if results is None else results
@@ -37,7 +43,7 @@ def content(folder, results=None):
     with (folder / "tables" / "gap.csv").open(encoding="utf-8", newline="") as file:
         for i, row in enumerate(csv.DictReader(file)):
             cells = ((k, float(v) if re.match(r"-?\d", v) else v) for k, v in row.items())
-            found[f"gap.csv, row {i}"] = dict(cells)
+            found[f"gap.csv, row {i}"] = {key: as_pinned(key, cell) for key, cell in cells}
     if (claims := folder / "claims.json").exists():
         found["verdicts"] = " ".join(re.findall(r'"verdict": "(\w+)"', claims.read_text("utf-8")))
     return found

@@ -13,7 +13,7 @@ from unittest import mock
 import pandas as pd
 
 import teleport_bench as tb
-from pinned.common import STORED, call, command, content, files_in, numbers
+from pinned.common import STORED, as_pinned, call, command, content, files_in, numbers
 from pinned.runs import (
     BASE,
 )
@@ -168,7 +168,8 @@ def numbers_in(frame):
     """The sorted numbers of each column of a table. The names and the order of its rows are
     free."""
     columns = frame.select_dtypes("number").items()
-    return {name: dict(enumerate(sorted(map(float, column.dropna())))) for name, column in columns}
+    numbers = {name: [as_pinned(name, float(v)) for v in each.dropna()] for name, each in columns}
+    return {name: dict(enumerate(sorted(numbers[name]))) for name in numbers}
 
 
 def of_pairs(results):
