@@ -1,7 +1,8 @@
-"""A warning for data sets of torch whose items are random, since they are only read once."""
+"""Refuses data sets of torch whose items are random, since they are only read once."""
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -17,25 +18,42 @@ READ_AGAIN = 32
 
 
 def check_not_random(name: str, read: Callable[[int], Any], items: Sequence[Any]) -> None:
-    """Read some items again, and raise UserError if that draws random numbers or other values.
+    """Read some items again, and raise UserError if chance can change them.
 
     Args:
         name: The name of the data set's class.
         read: Returns the item with an index.
         items: All items, as they were read first.
     """
-    cpu = torch.device("cpu")
     indices = range(0, len(items), -(-len(items) // READ_AGAIN))
-    with seeding_all(cpu, 0):  # which leaves the user's generators as the first reading left them
-        before = generator_states(cpu)
-        repeats = all(_equal(read(index), items[index]) for index in indices)
-        if repeats and generator_states(cpu) == before:
-            return
+    if all(_is_fixed(functools.partial(read, index), items[index]) for index in indices):
+        return
     raise UserError(
         f"the items of {name} are random, but each is read only once, so every sample would keep "
         "one view for the whole run. Remove the random transforms, and use "
         'augment="crop_flip" (for images of uint8 or Pillow), or draw them in the '
         "module's forward if self.training. To train on one view, pass its tensors"
+    )
+
+
+def _is_fixed(read: Callable[[], Any], item: Any) -> bool:
+    """Whether an item repeats itself, and only draws from generators that it has seeded.
+
+    A rare transform seldom changes the values. But it leaves a generator in a state that depends on
+    the one before, which an item that seeds the generator does not.
+    """
+    cpu = torch.device("cpu")
+    used = []
+    for seed in (0, 1):
+        with seeding_all(cpu, seed):  # which afterwards restores the user's generators
+            before = generator_states(cpu)
+            if not _equal(read(), item):
+                return False
+            used.append((before, generator_states(cpu)))
+    (before, first), (other_before, second) = used
+    return all(
+        first[key] == second[key] or (first[key], second[key]) == (before[key], other_before[key])
+        for key in before
     )
 
 

@@ -50,6 +50,7 @@ class StepVariables:
             clock, a file or an unknown library.
         may_hide_errors: Whether the user's code catches exceptions or asks for types, so that it
             may go on with a value that it cannot use.
+        holders: The objects that were found, and the dicts of global variables.
     """
 
     def __init__(self, *components: object) -> None:
@@ -61,6 +62,7 @@ class StepVariables:
         self._search = _StepSearch(roots, {name.partition(".")[0] for name in packages})
         self.is_complete = self._search.is_complete
         self.may_hide_errors = self._search.may_hide_errors
+        self.holders = self._search.holders
         self._contents = [list(watched.values) for watched in self._search.watched]
         self._fingerprints = [_fingerprint(value) for _, value in self._search.opaque]
 
@@ -146,6 +148,7 @@ class _StepSearch(Search):
         self.is_complete = True
         self.may_hide_errors = False
         self.opaque: list[tuple[str, object]] = []
+        self.holders: list[object] = []
         self.undos: list[Callable[[], object]] = []
         self._packages = packages - sys.stdlib_module_names
         super().__init__(roots)
@@ -168,6 +171,7 @@ class _StepSearch(Search):
             self.is_complete = False
         else:
             if is_new:
+                self.holders.append(value)
                 self.undos += _undos(value)
 
     def _library_of(self, value: object) -> str | None:
@@ -201,6 +205,7 @@ class _StepSearch(Search):
         names = list(names)
         super()._watch_variables(prefix, variables, names)
         if isinstance(variables, dict):
+            self.holders.append(variables)
             saved = {name: variables.get(name, _MISSING) for name in names}
             self.undos.append(functools.partial(_reset_entries, variables, saved))
 

@@ -19,6 +19,7 @@ from teleport_bench.core.registry import of_this_package
 from teleport_bench.mixing import MixingRule
 from teleport_bench.native.step_variables import StepVariables
 from teleport_bench.optimizers import Optimizer
+from teleport_bench.steps.counters import only_counts
 from teleport_bench.steps.dry_run import StandIn
 from teleport_bench.steps.facts import StepFacts, UnknownCostError
 from teleport_bench.steps.rehearsal import PROBED_ROUNDS, Doubt, Rehearsal
@@ -171,19 +172,28 @@ class UsersCode:
                 return seen.changed_variable
         return None
 
+    @functools.cached_property
+    def _shared_variables(self) -> dict[str, str]:
+        """By component, a variable that outlives the run, and that it keeps changing and uses."""
+        return {
+            name: variable
+            for name, facts in self._facts.items()
+            if (variable := facts.first.shared_variable)
+            and not only_counts(facts.step, facts.first.shape, self._spec.rounds)
+        }
+
     @property
     def shares_variable(self) -> bool:
-        """Whether the first rounds keep changing a variable that outlives the run."""
-        return any(facts.first.shared_variable for facts in self._facts.values())
+        """Whether a run may depend on those before it, through a variable."""
+        return bool(self._shared_variables)
 
     def check_variables(self) -> None:
-        """Raise UserError if the code keeps changing a variable that outlives a run."""
-        for name, facts in self._facts.items():
-            if variable := facts.first.shared_variable:
-                raise UserError(
-                    f"{name} changes {variable}, which all runs in a process share, so a run may "
-                    "depend on those before it: keep it in the state, or use r.t"
-                )
+        """Raise UserError if a run may depend on those before it."""
+        for name, variable in self._shared_variables.items():
+            raise UserError(
+                f"{name} changes {variable}, which all runs in a process share, so a run may "
+                "depend on those before it: keep it in the state, or use r.t"
+            )
 
     def check_divisible(self) -> None:
         """Raise UserError unless several processes compute what a simulation of the run does."""

@@ -221,6 +221,27 @@ def test_random_transforms_are_refused(transform: Any) -> None:
         samples_of(Transformed(transform))
 
 
+def seeded_noise(x: Any) -> Any:
+    seed = int(1000 * x.abs().sum())
+    torch.manual_seed(seed)
+    random.seed(seed)
+    return x + torch.randn(3) + random.random()
+
+
+def test_items_that_seed_their_generators_are_not_random() -> None:
+    expected = torch.stack([seeded_noise(x) for x in POINTS])
+    assert np.array_equal(samples_of(Transformed(seeded_noise)).inputs, expected)
+
+
+def test_seeding_one_generator_does_not_excuse_a_rare_draw_from_another() -> None:
+    def transform(x: Any) -> Any:
+        torch.manual_seed(0)
+        return -x if random.random() < 1e-9 else x
+
+    with pytest.raises(tb.UserError, match="are random"):
+        samples_of(Transformed(transform))
+
+
 def test_a_fixed_transform_is_not_reported() -> None:
     assert np.array_equal(samples_of(Transformed(torch.neg)).inputs, -POINTS)
 
