@@ -19,6 +19,7 @@ from teleport_bench.benchmark.contests import (
 )
 from teleport_bench.benchmark.own_tasks import OwnTask, Written, read_tasks
 from teleport_bench.benchmark.ranking import Ranking
+from teleport_bench.core.data_folders import beside_suite
 from teleport_bench.core.errors import TeleportRuntimeWarning, UserError, counted
 from teleport_bench.execution.callbacks import Callback
 from teleport_bench.execution.device import pick_device
@@ -38,6 +39,7 @@ from teleport_bench.report.ownership import refuse_foreign
 from teleport_bench.report.stored_reports import Report
 from teleport_bench.report.table_checks import check_tables
 from teleport_bench.suite.keys import Scale
+from teleport_bench.suite.sources import is_built_in
 from teleport_bench.suite.suite import Suite, suite_of_dict
 
 
@@ -96,12 +98,14 @@ def run_suite(
         <Results of two: 2 runs, 2 finished>
     """
     check_keep(keep)
+    file = None
     if isinstance(suite, Mapping):
         suite = suite_of_dict(suite, scale, check=check_tables)
     elif not isinstance(suite, Suite):
         name = str(suite)
         planned = None if rerun or update else folders.load_planned(name, (), scale, Path(out))
         suite = planned or Suite.load(name, (), scale, check=check_tables)
+        file = None if is_built_in(name) else Path(name)
     else:
         check_tables(suite)
     suite = folders.with_stored_ids(suite.renewed(), Path(out) / suite.name)
@@ -118,6 +122,8 @@ def run_suite(
             print(f"{suite.name}: {note}", file=sys.stderr)
     if not (rerun or update):
         suite = folders.with_stored_tuning(suite, folder)
+    if file:
+        suite.file = folders.path_in_project(folder, file)
     setup = Setup(
         str(pick_device(device)),
         is_auto=device == "auto",
@@ -125,7 +131,11 @@ def run_suite(
         share_frozen=share_frozen,
         accept_outdated=accept_outdated,
     )
-    with Store(folder) as store, Meter(show=progress, callbacks=callbacks) as meter:
+    with (
+        beside_suite(suite.folder),
+        Store(folder) as store,
+        Meter(show=progress, callbacks=callbacks) as meter,
+    ):
         executor = LocalExecutor(meter)
         try:
             records = execute(

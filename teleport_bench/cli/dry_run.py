@@ -108,7 +108,8 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
     if not any(missing.values()):
         print(f"All runs are finished: the results are in {folder}.")
         return OK
-    specs = (run.spec for runs in missing.values() for run in runs)
+    # `run` also checks the runs that have records
+    specs = (run.spec for runs in (*missing.values(), suite.all_runs()) for run in runs)
     if mistakes := mistakes_with_data(specs):
         raise UserError("\n".join(f"{suite.name}: {text}" for text in mistakes))
     units: list[Unit] = []

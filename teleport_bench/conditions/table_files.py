@@ -21,7 +21,8 @@ from teleport_bench.core.tables import (
     without_layout,
 )
 from teleport_bench.core.texts import decoded
-from teleport_bench.data.tabular.frames import MISSING, UNIT, WITH_COMMA, WITH_POINT
+from teleport_bench.data.tabular.decimal_marks import NOTATIONS, UNIT
+from teleport_bench.data.tabular.frames import MISSING
 
 MAX_BYTES = 2**22
 """Limit on the size of a file, since its numbers become a part of the suite."""
@@ -266,8 +267,8 @@ def _with_decimal_points(rows: list[Row], path: Path) -> list[Row]:
     numerals = {match[2] for match in matches if match and not is_word(match[0])}
     if not any("," in numeral for numeral in numerals):
         return rows
-    fit_point = {numeral for numeral in numerals if re.fullmatch(WITH_POINT, numeral)}
-    fit_comma = {numeral for numeral in numerals if re.fullmatch(WITH_COMMA, numeral)}
+    fit_point = {numeral for numeral in numerals if re.fullmatch(NOTATIONS["."], numeral)}
+    fit_comma = {numeral for numeral in numerals if re.fullmatch(NOTATIONS[","], numeral)}
     # A number such as 1,234 fits both notations, so the other numbers decide.
     uses_point = bool(fit_point - fit_comma)
     uses_comma = bool(fit_comma - fit_point)

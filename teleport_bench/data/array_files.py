@@ -16,7 +16,8 @@ from numpy.typing import NDArray
 from teleport_bench.core.errors import UserError, first_few
 from teleport_bench.core.machine import free_memory
 from teleport_bench.data.dataset import Continuations
-from teleport_bench.data.source import DATA_VARIABLE, files_of
+from teleport_bench.data.places import local_paths
+from teleport_bench.data.source import files_of
 from teleport_bench.data.watched import watch
 
 Matrix = Any
@@ -206,10 +207,10 @@ def checksum_of(parts: Sequence[Arrays]) -> str:
 
 
 def find_path(source: str, suffixes: Sequence[str], remedy: str) -> Path:
-    """Find a file or folder in the folder that --data names.
+    """Find a file or folder under --data, or beside the suite.
 
     Args:
-        source: Its name there.
+        source: Its name or path.
         suffixes: The endings that a file's name may have in addition, in order of preference.
         remedy: Where users get such data, for the error message.
 
@@ -217,28 +218,23 @@ def find_path(source: str, suffixes: Sequence[str], remedy: str) -> Path:
         The path, which exists.
 
     Raises:
-        UserError: If no folder is set, or it has no such entry.
+        UserError: If there is no such file or folder.
     """
-    root = os.environ.get(DATA_VARIABLE)
-    if not root:
-        raise UserError(
-            f"no copy of the data set {source} was found, since neither --data nor {DATA_VARIABLE} "
-            f"is set: {remedy}, and choose the folder that contains it with --data"
-        )
-    folder = Path(os.path.expanduser(root))  # noqa: PTH111 - pathlib raises for an unknown user
-    path = first_existing(folder / source, suffixes)
-    if path is None:
-        raise UserError(
-            f"no copy of the data set {source} was found in {folder}: {remedy}, and put it there "
-            "or choose its folder with --data"
-        )
-    return path
+    tried = []
+    for path in local_paths(source):
+        if existing := first_existing(path, suffixes):
+            return existing
+        tried.append(str(path))
+    raise UserError(
+        f"no copy of the data set {source} was found at {' or '.join(tried)}: {remedy}, and put "
+        "it there or choose its folder with --data"
+    )
 
 
 def first_existing(path: Path, suffixes: Sequence[str]) -> Path | None:
     """Return the path itself if it exists, or else the first that exists with a suffix added."""
     for suffix in ("", *suffixes):
-        candidate = path.with_name(path.name + suffix)
+        candidate = Path(f"{path}{suffix}")
         watch(candidate)  # a missing file may be added later
         if os.path.exists(candidate):  # noqa: PTH110 - pathlib raises for a name too long
             return candidate
@@ -246,7 +242,7 @@ def first_existing(path: Path, suffixes: Sequence[str]) -> Path | None:
 
 
 def find_file(source: str, suffixes: Sequence[str], remedy: str) -> Path:
-    """Find a file in the folder that --data names, or in a folder of the same name inside it.
+    """Find a file as `find_path` does, or in a folder of the same name.
 
     Args:
         source: The name of the file, or of a folder with it. That folder either has a file of its

@@ -1,4 +1,4 @@
-"""Image data sets of the Hugging Face hub, and the search for the files of any data set."""
+"""Image data sets in a folder or on the Hugging Face hub, and the search for any data set."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ import numpy as np
 from pydantic import Field, NonNegativeInt, PositiveInt
 
 from teleport_bench.core.absent import Absent
+from teleport_bench.core.data_folders import DATA_VARIABLE
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import DATA
 from teleport_bench.data.dataset import (
@@ -31,12 +32,13 @@ from teleport_bench.data.dataset import (
     stratified,
 )
 from teleport_bench.data.decoding import Splits, cached, decode
+from teleport_bench.data.places import NAME, Id, local_paths
 from teleport_bench.data.source import (
     CARDS,
-    DATA_VARIABLE,
     NoDataError,
     Source,
     class_folders,
+    data_files,
     files_of,
     files_to_download,
     fingerprint,
@@ -49,14 +51,12 @@ from teleport_bench.data.watched import watch
 Held = NonNegativeInt | Annotated[float, Field(gt=0, lt=1)]
 """A number or a fraction of the samples. With 0, there is no validation set."""
 
-NAME = r'\w[^/\\:*?"<>|\x00-\x1f]*'
-"""A regex for the name of a file or folder, such as `a9a (1)`, that cannot lead out of --data."""
-
-Id = Annotated[str, Field(pattern=rf"^{NAME}(/{NAME})?$")]
-
 Shrink = Annotated[Literal[1, 2, 4], Absent(1)]
 """A factor by which images become smaller. At 1 it is no part of a run's id."""
 
+
+MAX_HELD_OUT = 5000
+"""By default a tenth of the images is held out, and at most so many."""
 
 HUB_TIMEOUT = 10.0  # seconds to wait for the hub's first answer
 MAX_PATTERNS = 1000  # limit on the files that are fetched by name; otherwise by their folders
@@ -74,16 +74,21 @@ def hub(
     train: str = "train",
     test: str = "test",
     revision: str | None = None,
-    validation: Held = 5000,
+    validation: Held | None = None,
     limit: PositiveInt | None = None,
+    size: Annotated[Annotated[int, Field(ge=1, le=4096)] | None, Absent(None)] = None,
 ) -> Dataset:
-    """Any image classification set of the Hugging Face hub, all images of one size and mode.
+    """An image folder with a subfolder for each class, or an image set of the Hugging Face hub.
+
+    A folder has its pictures as `photos/cat/1.jpg`, or with splits as `photos/train/cat/1.jpg` and
+    `photos/test/cat/2.jpg`. Without `size`, all must have one size, and be all grey or all RGB.
 
     The images for `validation` and `limit` are drawn with seed 0, and each class keeps its
     proportion to within one image.
 
     Args:
-        source: The data set's id on the hub, as in "uoft-cs/cifar100".
+        source: A folder, relative to the suite or in the --data folder, or an id on the hub, as in
+            "uoft-cs/cifar100".
         subset: The data set's configuration; required if it has several.
         image: The column of images.
         label: The column of labels, which are 0..C-1 for C classes.
@@ -92,8 +97,11 @@ def hub(
             are held out for testing as for validation.
         revision: A commit, tag or branch of the hub's repository; None for its main branch.
         validation: The number or fraction of the training images to hold out for validation; 0 to
-            train on all of them. A split called "validation" is not read.
+            train on all of them. By default a tenth, and at most 5,000. A split called "validation"
+            is not read.
         limit: How many of the remaining images to train on; None for all.
+        size: Scales each image so that its shorter side has so many pixels, and crops the centre
+            square. Transparent parts become white. If no image has colours, there is one channel.
 
     Returns:
         The decoded images, which are cached for later runs.
@@ -101,7 +109,7 @@ def hub(
     Raises:
         UserError: If there is no copy of the data, or it is not an image classification set.
     """
-    location = Source(source, subset, image, label, train, test, revision)
+    location = Source(source, subset, image, label, train, test, revision, size)
     return from_hub(source, location, validation, limit)
 
 
@@ -217,19 +225,25 @@ def _shrunk(dataset: Dataset, factor: int) -> Dataset:
     return dataclasses.replace(dataset, **parts)
 
 
-def _count_held_out(validation: Held, n_images: int) -> int:
+def _count_held_out(validation: Held | None, n_images: int) -> int:
+    if validation is None:
+        return min(MAX_HELD_OUT, max(1, round(n_images / 10)))
     return validation if isinstance(validation, int) else round(validation * n_images)
 
 
 def from_hub(
-    name: str, source: Source, validation: Held, limit: int | None, expected: Sizes | None = None
+    name: str,
+    source: Source,
+    validation: Held | None,
+    limit: int | None,
+    expected: Sizes | None = None,
 ) -> Dataset:
     """Read an image data set, and hold out a part of its training images for validation.
 
     Args:
         name: The name of the resulting data set.
         source: Its id on the hub, and the splits and columns to read.
-        validation: The number or fraction of the training images to hold out.
+        validation: The number or fraction of the training images to hold out; None for the default.
         limit: How many of the remaining images to train on; None for all.
         expected: The sizes that a complete copy has; None to accept any.
 
@@ -250,7 +264,7 @@ def from_hub(
             f"'{source.train}': change 'validation' or 'limit'"
         )
     # A data set without a test split gets one of the validation set's size, if there is one.
-    if not len(test) and not validation:
+    if not len(test) and not n_held:
         raise no_test_samples(name)
     if not len(test):
         train_ids, test_ids = hold_out(train, n_held)
@@ -269,8 +283,7 @@ def from_hub(
 def read(source: Source) -> tuple[Splits, dict[str, str]]:
     """Read the images of a data set from the first place that has its files.
 
-    The places are the --data folder, the hub's local cache and the hub itself, in this order. The
-    decoded images are cached, so the same files are only decoded once.
+    The places are those of `copies`. The same files are only decoded once.
 
     Args:
         source: Its id on the hub, and the splits and columns to read.
@@ -288,7 +301,7 @@ def read(source: Source) -> tuple[Splits, dict[str, str]]:
 
 def _read_with_names(source: Source) -> tuple[tuple[Splits, tuple[str, ...]], dict[str, str]]:
     """Like `read`, but pair the images with the names of their classes' folders, if any."""
-    options = (source.subset, source.image, source.label, source.train, source.test)
+    options = (source.subset, source.image, source.label, source.train, source.test, source.size)
 
     def read_copy(folder: Path, origin: Mapping[str, str]) -> tuple[Splits, tuple[str, ...]]:
         identity = json.dumps([VERSION, origin, options])
@@ -308,7 +321,7 @@ def _read_with_names(source: Source) -> tuple[tuple[Splits, tuple[str, ...]], di
 def of_first_copy[T](
     source: Source, read: Callable[[Path, Mapping[str, str]], T]
 ) -> tuple[T, dict[str, str]]:
-    """Read a data set from the first place that has it: --data, the hub's cache, or the hub.
+    """Read a data set from the first of its `copies` that has data files.
 
     Args:
         source: The data set to look for.
@@ -318,26 +331,31 @@ def of_first_copy[T](
         The result of `read`, and the origin of that copy.
 
     Raises:
-        UserError: If the id is invalid or there is no copy. The message says where it looked.
+        UserError: If there is no copy. The message says where it looked.
     """
-    parts = source.id.split("/") if isinstance(source.id, str) else [""]
-    if not all(part.strip() and part not in (".", "..") for part in parts):
-        raise UserError(
-            f"the id of a data set is a name, or two with a slash, got {source.id!r:.200}: set "
-            'source = "uoft-cs/cifar100", for example; for a folder, use --data'
-        )
     missing: list[str] = []
     for folder, origin in copies(source, missing):
         try:
             return read(folder, origin), origin
         except NoDataError as error:
             missing.append(str(error))
-    last = source.id.rpartition("/")[2]
+    remedy = "Give its path relative to the suite, or choose the folder that has it with --data"
+    if _may_be_on_hub(source):
+        last = source.id.rpartition("/")[2]
+        remedy = (
+            f"Choose a folder DIR with --data or {DATA_VARIABLE} where DIR/{last} or "
+            f"DIR/{source.id} is a copy of its repository, or run once with access to "
+            f"https://huggingface.co/datasets/{source.id}"
+        )
     raise UserError(
-        f"no copy of the data set {source.id} was found: {'; '.join(missing)}. Choose a folder "
-        f"DIR with --data or {DATA_VARIABLE} where DIR/{last} or DIR/{source.id} is a copy of its "
-        f"repository, or run once with access to https://huggingface.co/datasets/{source.id}"
+        f"no copy of the data set {source.id} was found: {'; '.join(missing)}. {remedy}"
     )
+
+
+def _may_be_on_hub(source: Source) -> bool:
+    """Whether a source can be an id, unlike `../photos` and `patients.csv`."""
+    is_file_name = "/" not in source.id and bool(data_files([source.id]))
+    return bool(NAME.fullmatch(source.id)) and not is_file_name
 
 
 _MAY_DOWNLOAD = ContextVar("may_download", default=True)
@@ -354,7 +372,7 @@ def without_downloads() -> Iterator[None]:
 
 
 def copies(source: Source, missing: list[str]) -> Iterator[tuple[Path, dict[str, str]]]:
-    """Look for copies of a data set: in the --data folder, in the hub's cache, then on the hub.
+    """Look for copies of a data set: under --data, beside the suite, then on the hub.
 
     Files are only downloaded when the caller has rejected all local copies.
 
@@ -363,8 +381,8 @@ def copies(source: Source, missing: list[str]) -> Iterator[tuple[Path, dict[str,
         missing: For each place that has no copy, the reason is appended to this list.
 
     Yields:
-        A folder in the hub's layout, and its origin: the id, with a checksum of the files or the
-        hub's revision.
+        A file or folder, and its origin: the id, with a checksum of the files or the hub's
+        revision.
 
     Raises:
         UserError: If the hub refuses access to the data set, or does not know it.
@@ -372,28 +390,14 @@ def copies(source: Source, missing: list[str]) -> Iterator[tuple[Path, dict[str,
     from huggingface_hub import snapshot_download, utils
     from huggingface_hub.errors import HfHubHTTPError
 
-    if root := os.environ.get(DATA_VARIABLE):
-        expanded = os.path.expanduser(root)  # noqa: PTH111 - pathlib takes ./~ for ~
-        if expanded.startswith("~"):
-            raise UserError(
-                f"--data or {DATA_VARIABLE} is {root!r}, but this user has no home folder: remove "
-                "~, or write ./ before it"
-            )
-        for name in dict.fromkeys((source.id, source.id.rpartition("/")[2])):
-            folder = Path(expanded) / name
-            watch(folder)
-            if os.path.isdir(folder):  # noqa: PTH112 - pathlib raises for a name too long
-                checksum = fingerprint(files_of(folder))
-                yield folder, {"source": source.id, "files": checksum}
-            elif folder.suffix and os.path.isfile(folder):  # noqa: PTH113 - as above
-                raise UserError(
-                    f"{folder} is a file, but this kind of data is read from a folder: move it "
-                    f'into {folder.with_suffix("")}, and set source = "{folder.stem}"'
-                )
-            else:
-                missing.append(f"{folder} is not a folder")
-    else:
-        missing.append(f"neither --data nor {DATA_VARIABLE} is set")
+    for path in local_paths(source.id, also_last_part=True):
+        watch(path)
+        if os.path.exists(path):  # noqa: PTH110 - pathlib raises for a name too long
+            yield path, {"source": source.id, "files": fingerprint(files_of(path))}
+        else:
+            missing.append(f"{path} does not exist")
+    if not _may_be_on_hub(source):
+        return
     snapshot: Path | None = None
     fetch = functools.partial(snapshot_download, source.id, repo_type="dataset")
     with suppress(OSError, ValueError), no_progress_bars(utils):
@@ -423,7 +427,7 @@ def copies(source: Source, missing: list[str]) -> Iterator[tuple[Path, dict[str,
         if snapshot is None and status in (401, 403, 404):
             raise UserError(
                 f"the hub refuses the data set {source.id}: {reason} Or use a folder with a copy "
-                f"of https://huggingface.co/datasets/{source.id} with --data"
+                f"of https://huggingface.co/datasets/{source.id} with --data ({missing[0]})"
             ) from error
     else:
         yield folder, {"source": source.id, "revision": folder.name}

@@ -19,7 +19,8 @@ from teleport_bench.core.registry import DATA
 from teleport_bench.core.texts import decoded, unpacked
 from teleport_bench.data.array_files import ArrayData, Arrays, find_path
 from teleport_bench.data.dataset import PARTS
-from teleport_bench.data.hub import Held, Id
+from teleport_bench.data.hub import Held
+from teleport_bench.data.places import Id
 from teleport_bench.data.source import data_files, files_of, fingerprint, split_of
 
 FORMAT = '{"users": [..], "user_data": {USER: {"x": [..], "y": [..]}}}'
@@ -62,7 +63,7 @@ def leaf(
     files.
 
     Args:
-        source: The name of a file or folder in the --data folder. In a folder, the JSON files
+        source: A file or folder, relative to the suite or in the --data folder. A folder's files
             belong to the set after which they or their folders are named, as in test/all.json or
             data_train_9.json; a validation set is not read. Without such names, all JSON files are
             training samples.

@@ -14,7 +14,8 @@ from teleport_bench.core.errors import UserError, first_line
 from teleport_bench.core.registry import DATA
 from teleport_bench.core.texts import HEAD, decoded, unpacked
 from teleport_bench.data.array_files import ArrayData, Arrays, find_file, first_existing
-from teleport_bench.data.hub import Held, Id
+from teleport_bench.data.hub import Held
+from teleport_bench.data.places import Id
 from teleport_bench.data.source import PACKED, fingerprint
 
 COLLECTION = "https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/"
@@ -45,7 +46,8 @@ def libsvm(
     it from https://www.csie.ntu.edu.tw/~cjlin/libsvmtools/datasets/.
 
     Args:
-        source: The name of the file in the --data folder. An ending such as .bz2 may be left out.
+        source: The file, relative to the suite or in the --data folder. An ending such as .bz2 may
+            be left out.
         test: The name of a file of test samples. By default it is the source's name with `.t`, as
             in a9a.t, if that file exists.
         features: The number of features; by default the largest index in the files.

@@ -15,7 +15,8 @@ from teleport_bench.core.errors import UserError, first_line
 from teleport_bench.core.registry import DATA
 from teleport_bench.data.array_files import ArrayData, Arrays, find_file
 from teleport_bench.data.dataset import check_facts
-from teleport_bench.data.hub import Held, Id
+from teleport_bench.data.hub import Held
+from teleport_bench.data.places import Id
 from teleport_bench.data.source import fingerprint
 from teleport_bench.data.tabular.frames import parse_numbers
 
@@ -56,7 +57,8 @@ def npz(
     order. Two arrays without names are inputs and targets. Pickled objects are never loaded.
 
     Args:
-        source: The name of the file in the --data folder. The ending .npz may be left out.
+        source: The file, relative to the suite or in the --data folder. The ending .npz may be left
+            out.
         test: The name of another file, which has the test samples.
         inputs: The name of the array of inputs, if it is none of the usual ones; without the name
             of a set, such as `_train`.

@@ -7,6 +7,7 @@ import functools
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Concatenate
 
 import torch
 
@@ -19,6 +20,7 @@ from teleport_bench.analysis.tune import (
     tuning_runs,
     tuning_stages,
 )
+from teleport_bench.core.data_folders import beside_suite, suite_folder
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.global_settings import default_settings
 from teleport_bench.core.registry import refresh_versions, replaced
@@ -51,7 +53,21 @@ from teleport_bench.suite.stored import to_json
 from teleport_bench.suite.suite import Suite
 
 
+def _beside_its_suite[**P, T](
+    execute: Callable[Concatenate[Suite, P], T],
+) -> Callable[Concatenate[Suite, P], T]:
+    """Let a function of a suite find the data whose paths are relative to that suite."""
+
+    @functools.wraps(execute)
+    def beside(suite: Suite, /, *args: P.args, **options: P.kwargs) -> T:
+        with beside_suite(suite.folder):
+            return execute(suite, *args, **options)
+
+    return beside
+
+
 @default_settings()
+@_beside_its_suite
 def run_suite(
     suite: Suite,
     store: Store,
@@ -135,6 +151,7 @@ def run_suite(
 
 
 @default_settings()
+@_beside_its_suite
 def run_shard(
     suite: Suite,
     store: Store,
@@ -308,7 +325,9 @@ def _prepare_setup(suite: Suite, meter: Meter, setup: Setup, mode: str) -> Setup
     check_users_code(run.spec for run in suite.all_runs())
     code()  # hashes the files as they are now: runs may take hours, in which somebody edits them
     compiled = pick_engine(mode, torch.device(setup.device))
-    return dataclasses.replace(setup, compiled=compiled, replaced=frozenset(replaced()))
+    return dataclasses.replace(
+        setup, compiled=compiled, replaced=frozenset(replaced()), suite_folder=str(suite_folder())
+    )
 
 
 @dataclass

@@ -14,11 +14,11 @@ import pytest
 from scipy import sparse
 
 import teleport_bench as tb
+from teleport_bench.core.data_folders import DATA_VARIABLE
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import DATA, clear_component_caches
 from teleport_bench.data import array_files, load
 from teleport_bench.data.array_files import ArrayData
-from teleport_bench.data.source import DATA_VARIABLE
 
 LINES = "+1 1:0.1 3:2 \n-1 2:-1e-3 # a comment\n\n-1\n"
 INPUTS = [[0.1, 0, 2], [0, -1e-3, 0], [0, 0, 0]]
@@ -119,10 +119,10 @@ def test_an_incomplete_download_is_refused(folder: Path) -> None:
 def test_a_missing_file_says_where_to_get_it(
     name: str, remedy: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with pytest.raises(UserError, match=f"no copy of the data set set was found in .*{remedy}"):
+    with pytest.raises(UserError, match=f"no copy of the data set set was found at .*{remedy}"):
         read(name)
     monkeypatch.delenv(DATA_VARIABLE)
-    with pytest.raises(UserError, match=f"neither --data .*{remedy}"):
+    with pytest.raises(UserError, match=f"{remedy}.* with --data"):
         read(name)
 
 

@@ -288,9 +288,9 @@ def test_built_in_sets_check_their_size(
 @pytest.mark.parametrize(
     "options",
     [
-        {"source": "../up"},
-        {"source": "/a/path"},
-        {"source": "a/b/c"},
+        {"source": ""},
+        {"source": "a\nb"},
+        {"size": 0},
         {"validation": -1},
         {"validation": 1.5},
         {"validation": -0.1},
@@ -312,7 +312,8 @@ def test_the_error_for_a_user_without_a_home_folder_explains_it(
         tiny()
 
 
-@pytest.mark.parametrize("given", ["", " ", "..", "/toy", "../toy", "toy/..", "a//b", 5, None])
-def test_an_invalid_id_is_refused_before_the_search_for_copies(given: object) -> None:
-    with pytest.raises(UserError, match="the id of a data set is a name, or two with a slash, got"):
-        hub.read(source.Source(given))  # type: ignore[arg-type]
+@pytest.mark.parametrize("given", ["../toy", "./toy", "a/b/toy", "toy.csv"])
+@pytest.mark.usefixtures("root")
+def test_a_path_is_not_looked_for_on_the_hub(given: str) -> None:
+    with pytest.raises(UserError, match=r"does not exist\. Give its path relative to the suite"):
+        hub.read(source.Source(given))

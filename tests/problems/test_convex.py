@@ -14,9 +14,9 @@ from sklearn.datasets import dump_svmlight_file
 from sklearn.metrics import log_loss
 
 import teleport_bench as tb
+from teleport_bench.core.data_folders import DATA_VARIABLE
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.registry import DATA, clear_component_caches
-from teleport_bench.data.source import DATA_VARIABLE
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.execution.preflight import mistakes_with_data
 from teleport_bench.problems.convex import objective as objective_module

@@ -12,9 +12,9 @@ import pytest
 
 import teleport_bench as tb
 from teleport_bench.algorithms import proxskip
+from teleport_bench.core.data_folders import DATA_VARIABLE
 from teleport_bench.core.registry import PARTITIONS
 from teleport_bench.core.seeds import BLOCK
-from teleport_bench.data.source import DATA_VARIABLE
 from teleport_bench.problems.convex.linear import LinearProblem
 
 FOLDER = os.environ.get(DATA_VARIABLE, "")

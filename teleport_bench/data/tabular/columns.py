@@ -1,4 +1,4 @@
-"""The data set `table`: columns of numbers and categories, from the hub or a folder."""
+"""The data set `table`: columns of numbers and categories, from a file, a folder or the hub."""
 
 from __future__ import annotations
 
@@ -14,10 +14,12 @@ from teleport_bench.core.absent import Absent
 from teleport_bench.core.errors import UserError, suggest_name
 from teleport_bench.core.registry import DATA
 from teleport_bench.data.dataset import PARTS, Dataset
-from teleport_bench.data.hub import Held, Id
+from teleport_bench.data.hub import Held
 from teleport_bench.data.in_memory import dataset_of
+from teleport_bench.data.places import Id
 from teleport_bench.data.samples import Samples, too_fine
 from teleport_bench.data.source import Source
+from teleport_bench.data.tabular.decimal_marks import Mark
 from teleport_bench.data.tabular.frames import (
     are_few,
     class_labels,
@@ -53,8 +55,9 @@ def table(
     limit: PositiveInt | None = None,
     categories: Annotated[tuple[str, ...], Absent(())] = (),
     missing: Annotated[Literal["refuse", "mean", "leave_out"], Absent("refuse")] = "refuse",
+    decimal: Annotated[Mark | None, Absent(None)] = None,
 ) -> Dataset[Samples]:
-    """Tables of the Hugging Face hub or of a folder (parquet, csv, json): predict one column.
+    """A table (csv, parquet, json) in a file, a folder or on the hub: predict a column.
 
     Files may be separated by commas, semicolons, tabs, `|` or spaces, and have lines above the
     header. A column of which nearly all cells are numbers is numeric. `$5`, `12 %`, `80 km/h` and
@@ -71,7 +74,8 @@ def table(
     there. So is a column `index` that numbers the rows from 0. A split `validation` is not read.
 
     Args:
-        source: The data set's id on the hub, or the name of a folder in the --data folder.
+        source: A file or folder, relative to the suite or in the --data folder, or an id on the
+            Hugging Face hub.
         target: The column to predict.
         inputs: The columns that models see; by default all except `target` and `client`.
         client: A column, such as the hospital, by which the partition "by_column" can divide the
@@ -89,9 +93,13 @@ def table(
         validation: The number or fraction of the training rows to hold out for validation; 0 to
             train on all of them.
         limit: The maximum number of rows to train on; None for all.
-        categories: Input columns to one-hot encode even if they contain numbers.
+        categories: Columns whose cells are categories, even if they are numbers or differ only in
+            case. Such inputs are one-hot encoded, and such a target has classes.
         missing: What to do with a row that lacks a number: "refuse" the data set, insert the "mean"
             of the training rows (only for inputs), or "leave_out" the row.
+        decimal: The decimal mark of CSV files, "." or ","; the other one may separate thousands. By
+            default each file's numbers decide, as 2.5 and 0,125 do. If none does, 1.250 has a
+            decimal point, except between semicolons, where this option is needed.
 
     Returns:
         Samples whose inputs are float32 vectors.
@@ -103,7 +111,7 @@ def table(
 
     columns_by_option = {"target": target} | ({"client": client} if client else {})
     location = Source(source, subset, train=train, revision=revision)
-    splits, origin = read_frames(location, columns_by_option, inputs, test=test)
+    splits, origin = read_frames(location, columns_by_option, inputs, test=test, decimal=decimal)
     reserved = columns_by_option.values()
     input_columns = inputs or tuple(str(name) for name in splits[0] if name not in reserved)
     if not input_columns:
@@ -114,7 +122,7 @@ def table(
     if target in input_columns:
         raise UserError(f"the inputs have the target '{target}', the column to predict: remove it")
     for column in categories:
-        if column not in input_columns:
+        if column not in (*input_columns, *reserved):
             raise UserError(
                 f"'categories' has '{column}', which is no input"
                 f"{suggest_name(column, input_columns)}"
@@ -122,11 +130,15 @@ def table(
     n_train = len(splits[0])
     rows = pd.concat(splits)
     del splits  # here and below, `del` keeps the peak memory low
-    client_columns = {client: client_ids(rows[client][:n_train])} if client else {}
+    client_columns = {}
+    if client:
+        client_columns[client] = client_ids(rows[client][:n_train], is_listed=client in categories)
+    if target in categories and classes is None:
+        classes = True
     targets, is_used, labels = _read_targets(rows[target], n_train, classes, missing)
     encoded = list[NDArray[np.float64]]()
     for column in input_columns:
-        values = _encode_column(rows[column], n_train, as_texts=column in categories)
+        values = encode_column(rows[column], n_train, as_texts=column in categories)
         is_missing: NDArray[np.bool_] = np.any(np.isnan(values), axis=1)
         if missing == "leave_out":
             is_used &= ~is_missing
@@ -208,7 +220,7 @@ def _read_targets(
     if numeric is None and classes is False:
         remedy = "choose another target, or remove classes"
         raise non_numeric_cell_error(cells, 0, f", expected numbers for classes = false: {remedy}")
-    values = normalise_strings(cells) if numeric is None else numeric
+    values = normalise_strings(cells, is_listed=bool(classes)) if numeric is None else numeric
     is_missing = values.isna().to_numpy()
     if is_missing.any() and missing != "leave_out":
         raise _missing_values_error(cells, is_missing)
@@ -228,7 +240,7 @@ def _read_targets(
     return labels, ~is_missing, class_labels(parts[0])
 
 
-def _encode_column(cells: pd.Series[Any], n_train: int, *, as_texts: bool) -> NDArray[np.float64]:
+def encode_column(cells: pd.Series[Any], n_train: int, *, as_texts: bool) -> NDArray[np.float64]:
     """Return a column as inputs: (N, 1) for numbers, and one-hot (N, categories) for strings."""
     values = None if as_texts else parse_numbers(cells)
     if values is None:
@@ -248,7 +260,8 @@ def _encode_column(cells: pd.Series[Any], n_train: int, *, as_texts: bool) -> ND
 
 def _encode_one_hot(cells: pd.Series[Any], n_train: int, *, declared: bool) -> NDArray[np.float64]:
     """Encode a column by its training values; `declared` means that it is in `categories`."""
-    strings = normalise_strings(cells).astype(object).fillna("missing").astype(str).to_numpy(object)
+    normalised = normalise_strings(cells, is_listed=declared)
+    strings = normalised.astype(object).fillna("missing").astype(str).to_numpy(object)
     categories = np.unique(strings[:n_train])
     max_categories = MAX_CATEGORIES if declared else min(MAX_CATEGORIES, n_train // 2)
     if len(categories) > max_categories:

@@ -18,6 +18,7 @@ import numpy as np
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.tables import find_header, is_number
 from teleport_bench.core.texts import HEAD, decoded, decoded_start, unpacked
+from teleport_bench.data.tabular.decimal_marks import Mark, decimal_mark, with_decimal_points
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -32,17 +33,20 @@ CODE = r"0\d\d+"
 MAY_BE_CODE = re.compile(rb"(?:^|[\s,;|\"])" + CODE.encode())  # at the start of a cell
 
 
-def read_csv(path: Path, name: str, wanted: Collection[str]) -> pd.DataFrame:
+def read_csv(
+    path: Path, name: str, wanted: Collection[str], decimal: Mark | None = None
+) -> pd.DataFrame:
     """Read a file of separated values, detecting its encoding, separator and header.
 
     Args:
         path: The file, which may be compressed.
         name: The file's name in error messages.
         wanted: Columns that it must have. The header is the first line with all of them.
+        decimal: Its decimal mark; None for the one that its numbers show.
 
     Returns:
         The table without empty rows and empty unnamed columns. A column has numbers if pandas can
-        parse them, and otherwise the unchanged strings.
+        parse them, and otherwise strings, in which numbers have a decimal point.
 
     Raises:
         UserError: If the file is malformed, repeats its header, or ends in a row of totals.
@@ -50,6 +54,12 @@ def read_csv(path: Path, name: str, wanted: Collection[str]) -> pd.DataFrame:
     content = decoded(unpacked(path), name).encode()
     layout = _detect_layout(decoded_start(content), name, wanted)
     frame = _parse(content, layout, name)
+    may_have_commas = layout["sep"] != "," or b'"' in content
+    if decimal is None and may_have_commas:
+        strings = _read(content, layout, dtype=str, keep_default_na=False)
+        decimal = decimal_mark(strings, layout["sep"], name)
+    if decimal == ",":
+        frame = _parse(content, layout | {"decimal": decimal}, name)
     n_columns = len(frame.columns)
     is_blank = frame.apply(_are_blank)  # such as commas that spreadsheets write around a table
     has_values = ~is_blank.all(axis=1).to_numpy(bool)
@@ -57,7 +67,11 @@ def read_csv(path: Path, name: str, wanted: Collection[str]) -> pd.DataFrame:
         # an empty cell turns integers and booleans into other types, so parse again
         cells = _read(content, layout, dtype=str, keep_default_na=False)[has_values]
         content = cells.to_csv(index=False, quoting=csv.QUOTE_ALL).encode()
-        frame = _parse(content, {"sep": ","}, name).set_axis(cells.index)
+        frame = _parse(content, {"sep": ",", "decimal": decimal or "."}, name).set_axis(cells.index)
+    # pandas's own option `thousands` would also turn the date 01.02.2024 into a number
+    for i, (_, column) in enumerate(frame.items()):
+        if decimal and column.dtype.kind not in NUMERIC:
+            frame.isetitem(i, with_decimal_points(column, decimal).array)
     frame.columns = frame.columns.str.strip()
     is_used = ~frame.columns.str.startswith("Unnamed: ") | ~is_blank.all().to_numpy(bool)
     table: pd.DataFrame = frame.loc[:, is_used]
@@ -99,9 +113,6 @@ def _parse(content: bytes, layout: Mapping[str, Any], name: str) -> pd.DataFrame
             frame = read()
             # a column without values has no dtype: its cells may be strings, such as None
             kinds = ["" if cells.isna().all() else cells.dtype.kind for _, cells in frame.items()]
-            float_columns = [i for i, kind in enumerate(kinds) if kind == "f"]
-            if float_columns:
-                _check_points(read(usecols=float_columns, dtype=str, nrows=1000), name)
             # pandas drops leading zeros and turns "NA" into NaN, so read such columns again
             may_have_codes = MAY_BE_CODE.search(content)
             reread = [i for i, kind in enumerate(kinds) if may_have_codes or kind not in NUMERIC]
@@ -151,30 +162,6 @@ def _check_quotes(cells: pd.DataFrame, name: str) -> None:
             raise UserError(
                 f"{name}: in row {row + 1}, a quote begins {cells[column].iloc[row]!r:.40}, which "
                 "goes on in the next line: remove it, or write it twice within quotes"
-            )
-
-
-def _check_points(texts: pd.DataFrame, name: str) -> None:
-    """Raise UserError if points separate thousands, as in a column with 950 and 1.300.
-
-    pandas would read 1.300 as 1.3. The sign of this mistake is a trailing 0 in a column where not
-    all numbers have three decimals.
-    """
-    for column, cells in texts.items():
-        numerals = cells.dropna().str.strip()
-        with_point = numerals[numerals.str.contains(".", regex=False)]
-        ending_in_zero = with_point[with_point.str.endswith("0")]
-        without_point = numerals.drop(with_point.index)
-        if (
-            len(ending_in_zero)
-            and len(without_point)
-            and without_point.str.fullmatch(r"[-+]?\d{1,3}").all()
-            and with_point.str.fullmatch(r"[-+]?[1-9]\d{0,2}\.\d{3}").all()
-        ):
-            raise UserError(
-                f"{name}: the column '{str(column).strip()}' has {ending_in_zero.iloc[0]} in row "
-                f"{ending_in_zero.index[0] + 1}, whose point seems to separate thousands: remove "
-                "the points"
             )
 
 
