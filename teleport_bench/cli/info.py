@@ -21,12 +21,13 @@ from teleport_bench.core.errors import UserError, plural, suggest_name
 from teleport_bench.suite.catalog import built_in
 
 FIRST_STEPS = """\
-teleport-bench run versus/quick    a first table, figure and page, in two minutes
-teleport-bench run my-suite.toml   your own comparison: see docs/tutorial.md
-teleport-bench rank --plugin FILE  your own method, among tuned baselines
-teleport-bench list                the suites that are built in
-teleport-bench COMMAND --help      the options of a command
-teleport-bench --help              all commands
+teleport-bench run versus/quick      a first table, figure and page, in two minutes
+teleport-bench new mine --data DATA  the same on your images, or on a table with --target COLUMN
+teleport-bench new mine --method     your own method, in the README's comparison
+teleport-bench rank --plugin FILE    your own method, among tuned baselines
+teleport-bench list                  the suites that are built in
+teleport-bench COMMAND --help        the options of a command
+teleport-bench --help                all commands
 """
 
 

@@ -31,20 +31,21 @@ def to_toml(source: Mapping[str, Any]) -> str:
 
 
 def _statement(key: str, value: Any) -> str:
-    line = f"{_key(key)} = {_value(value)}"
+    line = f"{_key(key)} = {toml_value(value)}"
     if len(line) <= WIDTH or not isinstance(value, list):
         return line
-    return "\n".join([f"{_key(key)} = [", *(f"  {_value(entry)}," for entry in value), "]"])
+    return "\n".join([f"{_key(key)} = [", *(f"  {toml_value(entry)}," for entry in value), "]"])
 
 
 def _key(key: str) -> str:
-    return key if re.fullmatch(r"[A-Za-z0-9_-]+", key) else _value(key)
+    return key if re.fullmatch(r"[A-Za-z0-9_-]+", key) else toml_value(key)
 
 
-def _value(value: Any) -> str:
+def toml_value(value: Any) -> str:
+    """Write a value as TOML, in one line."""
     if isinstance(value, Mapping):
-        pairs = ", ".join(f"{_key(key)} = {_value(inner)}" for key, inner in value.items())
+        pairs = ", ".join(f"{_key(key)} = {toml_value(inner)}" for key, inner in value.items())
         return f"{{ {pairs} }}" if pairs else "{}"
     if isinstance(value, list | tuple):
-        return f"[{', '.join(map(_value, value))}]"
+        return f"[{', '.join(map(toml_value, value))}]"
     return json.dumps(value, ensure_ascii=False)  # strings, numbers and booleans are the same
