@@ -54,7 +54,7 @@ def propose(source: str, target: str | None, options: Mapping[str, Any]) -> Prop
         raise UserError(f"{source} has a table: name the column to predict, as in --target price")
     choice = {"name": "hub", "source": source}
     if "size" in options or not (size := _common_size(images)):
-        return Proposal(choice | options, [])
+        return Proposal({**choice, **options}, [])
     note = f"The images are scaled and cropped to {size} x {size} pixels: see `size`."
     return Proposal(choice | {"size": size, **options}, [note])
 
