@@ -108,7 +108,7 @@ PYTHON_PAGES = {
         "Kernels",
         "The [mixing kernels](../../kernels/README.md), which also work without `teleport_bench`.",
         {
-            "Torch modules": "tk.GossipSGD tk.as_rows tk.ModuleRows",
+            "Torch modules": "tk.Nodes tk.GossipSGD tk.as_rows tk.ModuleRows",
             "Operations": "tk.gossip_mix tk.teleport_mix tk.sgd_mix tk.consensus",
             "Matrices": "tk.Mixing tk.block_diag",
             "Backends": "tk.backend tk.TeleportWarning",

@@ -56,7 +56,29 @@ DRAWS = "teleport_bench/engine/draws.py"
 EQUATIONS = (
     "algorithms/test_algorithms.py::test_the_main_methods_follow_their_equations_in_later_blocks"
 )
+NODES = "kernels/test_nodes.py::test_it_equals_plain_torch"
 MUTATIONS = [
+    Mutation(
+        "a graph repeats its first matrix",
+        f"{KERNELS}/graphs/sequence.py",
+        "self._period[t % len(self._period)]",
+        "self._period[0]",
+        NODES,
+    ),
+    Mutation(
+        "a batched pass divides the gradients by k",
+        f"{KERNELS}/modules/batched.py",
+        "torch.ones_like(losses)",
+        "torch.ones_like(losses) / self._k",
+        NODES,
+    ),
+    Mutation(
+        "a teleport overwrites a buffer before it is read",
+        f"{KERNELS}/modules/teleport.py",
+        "old.clone() if id(old) in written else old",
+        "old",
+        "kernels/test_optimiser.py::test_a_model_moves_with_its_tied_and_frozen_parameters_and_its_buffers",
+    ),
     Mutation(
         "a teleport ignores its source",
         f"{TRITON}/sums.py",

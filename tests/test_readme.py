@@ -44,11 +44,8 @@ def test_the_example_of_the_kernels_is_a_round_of_teleportation() -> None:
     names: dict = {}
     torch.manual_seed(0)
     exec(compile(example, "README.md", "exec"), names)
-    active = names["optimizer"].active
-    assert len(active) == 4
-    for node in active:
-        weight = names["models"][node].weight
-        torch.testing.assert_close(weight, torch.ones(1, 20), atol=0.05, rtol=0)
+    assert len(names["nodes"].active) == 4
+    torch.testing.assert_close(names["model"].weight, torch.ones(1, 20), atol=0.05, rtol=0)
 
 
 @pytest.mark.slow

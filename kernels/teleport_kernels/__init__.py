@@ -1,7 +1,7 @@
 """Mixing kernels for decentralized learning: gossip averaging and teleport on flat node tensors.
 
 Every simulated node is a row of an `(n, n_params)` tensor, and a sparse `Mixing` matrix says from
-which rows each row receives. `GossipSGD` puts the kernels into a training loop of torch modules.
+which rows each row receives. `Nodes` puts the kernels into the training loop of a torch module.
 
 The public names are imported on first use, so that `build` can be used before torch is imported.
 """
@@ -14,16 +14,18 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from teleport_kernels.backends import backend
+    from teleport_kernels.gossip_sgd import GossipSGD
     from teleport_kernels.mixing import Mixing, block_diag
     from teleport_kernels.module_rows import ModuleRows, as_rows
+    from teleport_kernels.nodes import Nodes
     from teleport_kernels.ops import consensus, gossip_mix, sgd_mix, teleport_mix
-    from teleport_kernels.optimiser import GossipSGD
     from teleport_kernels.warning import TeleportWarning
 
 _MODULE_OF = {
-    "GossipSGD": "optimiser",
+    "GossipSGD": "gossip_sgd",
     "Mixing": "mixing",
     "ModuleRows": "module_rows",
+    "Nodes": "nodes",
     "TeleportWarning": "warning",
     "as_rows": "module_rows",
     "backend": "backends",
@@ -38,6 +40,7 @@ __all__ = [
     "GossipSGD",
     "Mixing",
     "ModuleRows",
+    "Nodes",
     "TeleportWarning",
     "as_rows",
     "backend",

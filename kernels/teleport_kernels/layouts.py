@@ -51,9 +51,9 @@ class RowParts(NamedTuple):
     most_rows: int
     """The number of rows of the largest part."""
 
-    def to(self, device: torch.device) -> RowParts:
+    def to(self, device: torch.device, non_blocking: bool = False) -> RowParts:
         """Return the parts on a device."""
-        return RowParts(self.bounds.to(device), self.most_rows)
+        return RowParts(self.bounds.to(device, non_blocking=non_blocking), self.most_rows)
 
 
 class RowTiles(NamedTuple):
@@ -76,9 +76,9 @@ class RowTiles(NamedTuple):
         """The number of tiles."""
         return len(self.bounds) - 1
 
-    def to(self, device: torch.device) -> RowTiles:
+    def to(self, device: torch.device, non_blocking: bool = False) -> RowTiles:
         """Return the tiles on a device."""
-        return self._replace(bounds=self.bounds.to(device))
+        return self._replace(bounds=self.bounds.to(device, non_blocking=non_blocking))
 
 
 class PaddedRows(NamedTuple):
@@ -116,9 +116,12 @@ class PaddedRows(NamedTuple):
         """Return what the kernel reads: columns packed with weights, or for float64 columns."""
         return self.columns if dtype == torch.float64 else self.pairs
 
-    def to(self, device: torch.device) -> PaddedRows:
+    def to(self, device: torch.device, non_blocking: bool = False) -> PaddedRows:
         """Return the table on a device."""
-        fields: list[Any] = [each.to(device) if isinstance(each, Tensor) else each for each in self]
+        fields: list[Any] = [
+            each.to(device, non_blocking=non_blocking) if isinstance(each, Tensor) else each
+            for each in self
+        ]
         return PaddedRows(*fields)
 
 

@@ -1,281 +1,160 @@
-"""D-SGD and TELEPORTATION as a torch optimiser, whose step is one call of `sgd_mix`."""
+"""The step of torch's SGD and the gossip, as one call of `sgd_mix` for each block of rows."""
 
 from __future__ import annotations
 
-import operator
-from collections.abc import Callable, Iterable, Sequence
+import contextlib
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
+from teleport_kernels import ops
+from teleport_kernels.graphs.sequence import on_device
 from teleport_kernels.mixing import Mixing
-from teleport_kernels.modules import groups
-from teleport_kernels.modules.binding import Binding, list_modules
-from teleport_kernels.modules.momenta import move_state
-from teleport_kernels.modules.workspace import Workspace
-from teleport_kernels.tensors import shown, size
-
-PROGRESS = "gossip"
-"""The key under which a state dict has the round, the holders and the generator."""
+from teleport_kernels.modules.binding import NO_GROUP, Binding, Block, Layout, is_within
+from teleport_kernels.modules.groups import BoundOptimizer
+from teleport_kernels.modules.momenta import BUFFER, Momenta
+from teleport_kernels.modules.options import Options, check_new
 
 
-class GossipSGD(torch.optim.Optimizer):
-    """SGD on a module for each node, with the gossip and the teleport in the same kernel.
+class FusedSGD(BoundOptimizer):
+    """What `GossipSGD` and the SGD of `Nodes` share."""
 
-    With a row of the matrix for each module, a step is one of D-SGD: `x_i <- sum_j W[i, j] (x_j -
-    lr u_j)`, where u is the direction of `torch.optim.SGD`. With k < n rows, it is one of
-    TELEPORTATION. Only the k modules in `active` then take a step and gossip, and k modules that
-    are drawn at random receive the results and the momenta. The other modules are outdated.
+    _KEPT: tuple[str, ...] = (*BoundOptimizer._KEPT, "_momenta", "_unmixed_without_group")
 
-    Parameters and gradients become views of flat rows. `p.data = ..`, `module.zero_grad()`,
-    `load_state_dict` and `.to()` are noticed, and cost a copy. As in torch, a parameter without a
-    gradient takes no step; it is still mixed. Buffers, such as the statistics of BatchNorm, frozen
-    parameters and those in no group stay at their node.
+    def _bind(self, binding: Binding) -> None:
+        self._momenta = Momenta()
+        self._unmixed_without_group: Collection[str] = ()
+        """The names of the parameters that are only mixed if they are in a group."""
+        super()._bind(binding)
 
-    Source: Lian et al. 2017; Takezawa and Stich 2025, Algorithm 1.
-
-    Args:
-        modules: One for each of the n nodes, with parameters of the same names, shapes, dtypes and
-            devices.
-        mixing: W, (k, k), or a list of such matrices, which are used in turns. Each is a `Mixing`
-            or a tensor, on any device.
-        lr: The learning rate.
-        momentum: The momentum coefficient.
-        weight_decay: The factor with which a parameter is added to its gradient.
-        nesterov: Whether to use Nesterov's momentum.
-        params: The parameters of all modules to train, or groups of them, as for torch's
-            optimisers. By default all. Nodes may differ in `lr` and `momentum`.
-        seed: That of the generator that draws the active nodes.
-        active: The k nodes that are active first, in place of a draw.
-
-    Raises:
-        ValueError: If the modules differ in their parameters or share one that is trained, if a
-            matrix has more rows than there are modules, or if a hyperparameter is invalid.
-
-    Example:
-        >>> models = [torch.nn.Linear(3, 1) for _ in range(8)]
-        >>> optimizer = tk.GossipSGD(models, torch.full((2, 2), 0.5), lr=0.1, momentum=0.9)
-        >>> optimizer.zero_grad()
-        >>> for node in optimizer.active:
-        ...     models[node](torch.ones(3)).square().sum().backward()
-        >>> optimizer.step()
-        >>> first, second = optimizer.active
-        >>> torch.equal(models[first].weight, models[second].weight)
-        True
-    """
-
-    def __init__(
+    def _sgd_mix(
         self,
-        modules: Iterable[nn.Module],
-        mixing: Mixing | Tensor | Sequence[Mixing | Tensor],
-        lr: float | Tensor,
-        momentum: float = 0.0,
-        *,
-        weight_decay: float = 0.0,
-        nesterov: bool = False,
-        params: Iterable[Any] | None = None,
-        seed: int = 0,
-        active: Iterable[int] | None = None,
+        layout: Layout,
+        options: Mapping[Block, Options],
+        mixing: Mixing,
+        holders: list[int] | None = None,
+        successors: list[int] | None = None,
     ) -> None:
-        self._modules = list_modules(modules)
-        self._matrices = _list_matrices(mixing, len(self._modules))
-        self._k = self._matrices[0].n_rows
-        self._generator = torch.Generator("cpu").manual_seed(size("seed", seed, 2**64 - 1))
-        self._round = 0
-        self._active = self._choose("active", active)
-        self._places: list[list[groups.Place]] = []
-        self._workspace: Workspace | None = None
-        if params is None:  # a frozen parameter may belong to several modules
-            params = dict.fromkeys(p for module in self._modules for p in module.parameters())
-        defaults = {"lr": lr, "momentum": momentum, "weight_decay": weight_decay}
-        super().__init__(params, defaults | {"nesterov": nesterov})
-        self._update(self._active)
-
-    @property
-    def active(self) -> list[int]:
-        """The nodes whose gradients the next step needs. The a-th has row a of the matrix."""
-        return list(self._active)
-
-    @property
-    def round(self) -> int:
-        """The number of steps that were taken."""
-        return self._round
-
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def zero_grad(self, set_to_none: bool = True) -> None:
-        """Zero the gradients of the active modules in place, and drop those of the others.
-
-        Args:
-            set_to_none: Whether the next step skips the parameters that get no new gradient, as
-                torch's SGD skips those whose gradient is None.
-        """
-        work, parameters = self._update(self._active)
-        work.gradients.zero(parameters, set_to_none=set_to_none)
-
-    @torch.compiler.disable  # type: ignore[untyped-decorator]
-    def step(
-        self, closure: Callable[[], Any] | None = None, *, active: Iterable[int] | None = None
-    ) -> Any:
-        """Take the SGD steps of the active modules, gossip, and teleport to the next active ones.
-
-        Args:
-            closure: A function that computes the gradients, and returns the loss.
-            active: The k nodes that are active next, in place of a draw.
-
-        Returns:
-            What the closure returns, or None.
-
-        Raises:
-            ValueError: If the modules no longer have equal forms, or `active` or a hyperparameter
-                is invalid. No parameter has changed then.
-        """
-        loss = None
-        if closure is not None:
-            with torch.enable_grad():
-                loss = closure()
-        holders, successors = self._active, self._choose("active", active)
-        moves = (holders, successors) if self._teleports else None
-        work, written = self._update(holders + successors)
-        parameters = written[: len(work.gradients.views)]  # those of the holders
-        options = work.options(self.param_groups, holders)
-        if any(each.has_momentum for each in options):
-            work.momenta.collect(self.state, parameters)
-        work.step(parameters, options, self._round, moves)
-        # so that autograd refuses a backward pass that needs the old values
-        torch.autograd.graph.increment_version(written)
-        if moves:
-            work.gradients.drop(written)
-            if self.state:
-                move_state(self.state, *([work.members[node] for node in each] for each in moves))
-        self._active = successors
-        self._round += 1
-        return loss
-
-    def consensus(self) -> tuple[dict[str, Tensor], Tensor]:
-        """Compute the mean of the active modules, and the sum of their squared distances to it.
-
-        Returns:
-            The mean of each trained parameter by name, for `load_state_dict(mean, strict=False)`,
-            and the sum.
-        """
-        work, _ = self._update(self._active)
-        return work.binding.consensus(self._active if self._teleports else None)
-
-    def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Add a group of parameters of the modules, as to torch's optimisers.
-
-        Args:
-            param_group: The "params", and the hyperparameters that differ from the defaults.
-
-        Raises:
-            ValueError: If a parameter belongs to no module, or a hyperparameter is invalid.
-        """
-        if self._workspace is not None:
-            self._update(range(len(self._modules)))  # a parameter may have been replaced
-        super().add_param_group(param_group)
-        group = self.param_groups.pop()  # until it has passed the checks
-        groups.check_new(group)
-        self._places.append(groups.find_places(group, self._modules))
-        self.param_groups.append(group)
-        self._workspace = None
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the state of torch's SGD, and the round, the active nodes and the generator.
-
-        Returns:
-            A dict that `torch.save` can store. The momenta are not copied.
-        """
-        self._update(self._active)
-        generator = self._generator.get_state()
-        progress = {"round": self._round, "active": self.active, "generator": generator}
-        return super().state_dict() | {PROGRESS: progress}
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Go on from a stored state. The modules are loaded on their own, before or after this.
-
-        Args:
-            state_dict: A result of `state_dict`.
-
-        Raises:
-            ValueError: If it is that of another optimiser, or has other groups or another k.
-        """
-        if PROGRESS not in state_dict:
-            raise ValueError(
-                f'the state has no "{PROGRESS}" with the round and the active nodes: '
-                "load all that the state_dict() of a GossipSGD has returned"
+        """Compute `x[successors[a]] = sum_b W[a, b] (x[holders[b]] - lr u_b)`; None is all rows."""
+        moves = None if holders is None else torch.tensor([holders, successors], device="cpu")
+        for block in layout.blocks:
+            x, W = block.values.tensor, on_device(mixing, block.device)
+            source, target = (
+                (None, None) if moves is None else moves.to(x.device, non_blocking=True)
             )
-        progress = state_dict[PROGRESS]
-        active = self._choose("the active nodes of the state", progress["active"])
-        work, parameters = self._update(active)
+            if block not in options:  # it is frozen, or another optimiser has stepped it
+                ops.teleport_mix(x, W, source, target, out=x, validate=False)
+                continue
+            each = options[block]
+            with _rows_of_step(block, block.parameters_of(holders), each) as parts:
+                for x, grad, momentum in parts:
+                    ops.sgd_mix(
+                        x,
+                        grad,
+                        W,
+                        lr=each.lr,
+                        momentum=momentum,
+                        beta=each.beta,
+                        nesterov=each.nesterov and each.has_momentum,
+                        weight_decay=each.weight_decay,
+                        source=source,
+                        target=target,
+                        out=x,
+                        validate=False,
+                    )
+        layout.mark_written(successors if holders is None else {*holders, *(successors or ())})
+
+    def _prepare(self, layout: Layout, holders: Sequence[int] | None) -> dict[Block, Options]:
+        """Return the hyperparameters of the blocks that take a step, and gather their momenta."""
+        options = {}
+        for block in layout.blocks:
+            if block.has_one_group:
+                options[block] = Options.of(self.param_groups[block.groups[0]])
+            elif block.groups:
+                numbers = block.groups if holders is None else [block.groups[i] for i in holders]
+                groups = [self.param_groups[number] for number in numbers]
+                options[block] = Options.of_rows(groups, block.device)
+        if blocks := [block for block, each in options.items() if each.has_momentum]:
+            self._momenta.collect(self.state, blocks, holders)
+        return options
+
+    def _state_with_momenta(self, holders: Sequence[int] | None) -> dict[str, Any]:
+        """Return torch's state dict, with an entry for each parameter if there are momenta.
+
+        `torch.distributed.checkpoint` only loads into tensors that a fresh optimiser has, and
+        refuses a state in which a parameter is missing.
+        """
+        self._prepare(self._rebind(), holders)
+        state: dict[str, Any] = super().state_dict()
+        if state["state"]:
+            numbers = (number for group in state["param_groups"] for number in group["params"])
+            state["state"] = {number: state["state"].get(number, {}) for number in numbers}
+        return state
+
+    def _load_state(self, state_dict: dict[str, Any]) -> None:
+        """Load torch's state dict. Torch keeps its tensors, which another optimiser may write."""
+        self._rebind()
         super().load_state_dict(state_dict)
-        self._generator.set_state(progress["generator"].cpu())
-        self._round, self._active = progress["round"], active
-        if self.state:  # torch keeps the given tensors, which another optimiser may still write
-            work.momenta.collect(self.state, parameters)
+        for p, entry in list(self.state.items()):
+            if entry.get(BUFFER) is None:
+                del self.state[p]
+            else:
+                entry[BUFFER] = entry[BUFFER].clone()
 
-    def __getstate__(self) -> dict[str, Any]:
-        self._update(range(len(self._modules)))
-        names = "_modules", "_matrices", "_k", "_round", "_active", "_places", "_generator"
-        # A copy makes its own rows, since copies of the views would not be views.
-        return super().__getstate__() | {n: getattr(self, n) for n in names} | {"_workspace": None}
+    def _reset_gradients(self, set_to_none: bool) -> None:
+        if not set_to_none:
+            super()._reset_gradients(set_to_none)
+            return
+        for group in self.param_groups:  # without torch's profiler, which small models would notice
+            for p in group["params"]:
+                p.grad = None
 
-    @property
-    def _teleports(self) -> bool:
-        return self._k < len(self._modules)
+    def _check_group(self, group: Mapping[str, Any]) -> None:
+        check_new(group)
 
-    def _choose(self, name: str, nodes: Iterable[int] | None) -> list[int]:
-        """Return the k active nodes: the given ones after a check, or else a draw."""
-        n, k = len(self._modules), self._k
-        if nodes is None:
-            if k == n:
-                return list(range(n))
-            return torch.randperm(n, generator=self._generator, device="cpu")[:k].tolist()
-        try:
-            chosen = list(map(operator.index, nodes))
-        except TypeError:
-            raise ValueError(f"{name} must be a list of integers, got {shown(nodes)}") from None
-        if k == n and chosen != list(range(n)):
-            raise ValueError(
-                f"{name} must be 0..{n - 1}, since the matrix has a row for each module, got "
-                f"{shown(chosen)}: to teleport, use a matrix with fewer rows"
-            )
-        if len(chosen) != k or len(set(chosen).intersection(range(n))) != k:
-            raise ValueError(
-                f"{name} must be {k} distinct nodes in 0..{n - 1}, one for each row of the matrix, "
-                f"got {shown(chosen)}"
-            )
-        return chosen
+    def _regroup(self) -> None:
+        numbers: dict[str, dict[int, int]] = defaultdict(dict)
+        for number, places in enumerate(self._places):
+            for node, name, _ in places:
+                if not is_within(name, self._binding.personal):
+                    numbers[name][node] = number
+        nodes = range(len(self._binding.modules))
+        groups = {
+            name: tuple(by_node.get(node, NO_GROUP) for node in nodes)
+            for name, by_node in numbers.items()
+        }
+        self._binding.regroup(groups, {*self._unmixed_without_group} - numbers.keys())
 
-    def _update(self, nodes: Iterable[int]) -> tuple[Workspace, list[Tensor]]:
-        """Bring the rows of some nodes up to date. Return all rows, and these nodes' parameters."""
-        some = list(nodes) if self._teleports else None
-        work = self._workspace
-        if work is None:
-            numbers = groups.numbers_by_name(self._places, len(self._modules))
-            binding = Binding(self._modules, numbers)
+
+@contextlib.contextmanager
+def _rows_of_step(
+    block: Block, parameters: Sequence[Tensor], options: Options
+) -> Iterator[Iterable[tuple[Tensor, Tensor, Tensor | None]]]:
+    """Give the values, gradients and momenta of the active parameters, for each call of the kernel.
+
+    The kernel steps whole rows. So for a parameter without a gradient, the momentum is put aside
+    meanwhile, and a made-up gradient cancels the weight decay.
+    """
+    momenta = block.momenta if options.has_momentum else None
+    if stacked := block.gradients.stacked(parameters):
+        columns = momenta.columns if momenta else [None] * len(stacked)
+        yield zip(block.values.columns, stacked, columns, strict=True)
+        return
+    missing = block.gradients.collect(parameters)
+    gradients = block.gradients.rows
+    for i in missing:
+        if options.weight_decay:
+            torch.mul(parameters[i], -options.weight_decay, out=gradients.views[i])
         else:
-            binding = work.binding
-        parameters = binding.update(some)
-        if work is None or work.values is not binding.rows:
-            members = groups.follow(self.param_groups, self._places, self.state, self._modules)
-            work = self._workspace = Workspace(binding, self._matrices, members)
-        return work, parameters
-
-
-def _list_matrices(mixing: Any, n: int) -> list[Mixing]:
-    """Return the matrices of the rounds, after checking that they suit n modules."""
-    listed = list(mixing) if isinstance(mixing, Sequence) else [mixing]
-    if not listed or not all(isinstance(each, Mixing) or hasattr(each, "shape") for each in listed):
-        raise ValueError(
-            f"mixing must be a Mixing, a tensor, or a list of them, got {shown(mixing)}: "
-            "use Mixing.from_dense(W)"
-        )
-    matrices = [each if isinstance(each, Mixing) else Mixing.from_dense(each) for each in listed]
-    sizes = sorted({each.n_rows for each in matrices})
-    if len(sizes) > 1 or not 1 <= sizes[0] <= n:
-        raise ValueError(
-            f"all matrices must have the same number of rows, from 1 to the {n} modules, got "
-            f"{shown(sizes)}: give them a row for each active node"
-        )
-    return matrices
+            gradients.views[i].zero_()
+    put_aside = [(momenta.views[i], momenta.views[i].clone()) for i in missing] if momenta else []
+    for momentum, _ in put_aside:
+        momentum.zero_()
+    try:
+        yield [(block.values.tensor, gradients.tensor, momenta.tensor if momenta else None)]
+    finally:
+        for momentum, before in put_aside:
+            momentum.copy_(before)

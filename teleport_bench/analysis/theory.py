@@ -217,9 +217,9 @@ def consensus_by_fourier(mixings: Iterable[Mixing]) -> Consensus | None:
         kernels = [kernel for kernel in candidates if kernel is not None]
         if len(kernels) < period:
             continue
-        moduli = [np.abs(np.fft.fft2(kernel)).ravel()[1:] for kernel in kernels]
+        moduli = np.array([np.abs(np.fft.fft2(kernel)).ravel()[1:] for kernel in kernels])
         with np.errstate(divide="ignore"):
-            logs = np.log(np.where(np.greater(moduli, 1e-12), moduli, 0.0))
+            logs = np.log(np.where(moduli > 1e-12, moduli, 0.0))
 
         def windows(tau: int, logs: Floats = logs) -> list[float]:
             log_norms = logs.reshape(period // tau, tau, n - 1).sum(1).max(1, initial=-np.inf)

@@ -50,7 +50,7 @@ def u_equi_static(
     entries = np.concatenate([rows * n + columns, columns * n + rows])
     distinct, position = np.unique(entries, return_inverse=True)
     weights = np.bincount(position, np.tile(directed.weights.numpy() / 2, 2))
-    return static(Mixing.from_edges(n, *np.divmod(distinct, n), weights))
+    return static(Mixing.from_edges(n, distinct // n, distinct % n, weights))
 
 
 @TOPOLOGIES.register("od_equi_dyn")

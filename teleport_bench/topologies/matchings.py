@@ -319,7 +319,7 @@ def _optimize_weight(laplacians: Floats, p: Floats) -> tuple[float, Floats]:
     optimum = minimize_scalar(
         lambda a: np.linalg.norm(moment(a) - 1 / n, 2), bounds=(0, max_weight), method="bounded"
     )
-    weight = min(float(optimum.x), max_weight)
+    weight = float(min(optimum.x, max_weight))
     return weight, moment(weight)
 
 

@@ -1,7 +1,6 @@
 """`GossipSGD` and `as_rows` do what plain torch does, whatever a training loop does to them."""
 
 import copy
-import gc
 import io
 import pickle
 from collections import Counter, defaultdict
@@ -10,6 +9,7 @@ import pytest
 import torch
 from plain_gossip import OPTIONS, Pair, directed, loss_of, mlp
 from torch import nn
+from torch.distributed.checkpoint import state_dict as checkpoints
 
 import teleport_kernels as tk
 
@@ -18,6 +18,10 @@ both_methods = pytest.mark.parametrize("k", [5, 3], ids=["dsgd", "teleportation"
 
 def parameters(models):
     return list(nn.ModuleList(models).parameters())
+
+
+def copies(model, n):
+    return [copy.deepcopy(model) for _ in range(n)]
 
 
 @both_methods
@@ -149,13 +153,18 @@ def test_a_gradient_of_zero_takes_a_step_if_it_is_not_set_to_none():
     pair.train(8, zero=lambda _, optimizer: optimizer.zero_grad(set_to_none=False)).assert_equal()
 
 
+def test_a_kept_gradient_is_not_overwritten():
+    kept = []
+    pair = Pair().train(3, after=lambda models, _: kept.append(models[0][0].weight.grad))
+    torch.testing.assert_close(kept[::2], kept[1::2])
+    pair.optimizer.zero_grad()
+    assert all(p.grad is None for p in parameters(pair.ours))
+
+
 def test_gradients_may_be_written_by_hand():
     def add_to_last_head(models, _):
         for p in parameters([model.heads[2] for model in models]):
-            if p.grad is None:
-                p.grad = torch.ones_like(p)
-            else:
-                p.grad.data.add_(1)
+            p.grad = torch.ones_like(p)
 
     Pair(make=Branching).train(after=add_to_last_head).assert_equal()
 
@@ -209,13 +218,60 @@ def tied_and_frozen():
 
 
 @both_methods
-def test_tied_parameters_stay_tied_and_frozen_ones_and_buffers_at_their_node(k):
-    pair = Pair(k=k, make=tied_and_frozen)
-    frozen = [model[0].bias.clone() for model in pair.ours]
-    pair.train().assert_equal()
-    for model, bias in zip(pair.ours, frozen, strict=True):
-        assert model[2].weight is model[0].weight
-        assert torch.equal(model[0].bias, bias)
+def test_a_model_moves_with_its_tied_and_frozen_parameters_and_its_buffers(k):
+    pair = Pair(k=k, make=tied_and_frozen).train(6)
+    pair.assert_equal()
+    for node in pair.optimizer.active:
+        assert pair.ours[node][2].weight is pair.ours[node][0].weight
+        assert pair.ours[node][-1].num_batches_tracked == 6
+
+
+class Counting(nn.Linear):
+    """Assigns its buffers, of which one grows and begins as None, and has extra state."""
+
+    def __init__(self):
+        super().__init__(4, 2)
+        self.register_buffer("calls", torch.zeros(()), persistent=False)
+        self.register_buffer("seen", None)
+        self.log = []
+
+    def forward(self, x):
+        self.calls = self.calls + 1
+        self.seen = x[:1] if self.seen is None else torch.cat([self.seen, x[:1]])
+        self.log.append(float(x[0, 0]))
+        return super().forward(x)
+
+    def get_extra_state(self):
+        return self.log
+
+    def set_extra_state(self, state):
+        self.log = state
+
+
+def test_assigned_buffers_and_extra_state_move_too():
+    models = copies(Counting(), 4)
+    optimizer = tk.GossipSGD(models, "ring", lr=0.1, active=[0, 1])
+    for successors in ([1, 2], [2, 1], [3, 0]):
+        for node in optimizer.active:
+            models[node](torch.full((1, 4), float(node)))
+        optimizer.step(active=successors)
+    for model, path in ((models[3], [0, 1, 2]), (models[0], [1, 2, 1])):
+        assert (model.calls, model.seen[:, 0].tolist(), model.log) == (3, path, path)
+
+
+@both_methods
+@pytest.mark.parametrize("params", [None, by_node, without_head])
+def test_personal_parts_stay_at_their_node(k, params):
+    pair = Pair(k=k, make=tied_and_frozen, params=params, personal=["4", "5"])
+    pair.train(8).assert_equal()
+
+
+def test_rows_do_not_mix_personal_parts():
+    models = [mlp(), mlp()]
+    head = models[0][4].weight.clone()
+    tk.as_rows(models, personal=["4"]).gossip(torch.full((2, 2), 0.5))
+    assert torch.equal(models[0][4].weight, head)
+    assert torch.equal(models[0][0].weight, models[1][0].weight)
 
 
 @both_methods
@@ -227,11 +283,12 @@ def test_a_layer_may_be_frozen_for_a_while(k):
         pair.train(after=clip).assert_equal()
 
 
-def test_modules_may_share_a_frozen_layer():
-    shared = nn.Linear(4, 4).requires_grad_(False)
-    models = [nn.Sequential(shared, nn.Linear(4, 2)) for _ in range(2)]
-    tk.GossipSGD(models, torch.full((2, 2), 0.5), lr=0.1).step()
-    assert torch.equal(models[0][1].weight, models[1][1].weight)
+def test_what_all_modules_share_is_never_written():
+    shared = nn.BatchNorm1d(4).requires_grad_(False)
+    models = [nn.Sequential(shared, head) for head in copies(nn.Linear(4, 2), 3)]
+    versions = [tensor._version for tensor in shared.state_dict().values()]
+    tk.GossipSGD(models, "ring", lr=0.1, active=[0, 1]).step(active=[1, 2])
+    assert [tensor._version for tensor in shared.state_dict().values()] == versions
 
 
 @both_methods
@@ -239,18 +296,38 @@ def test_it_follows_the_modules_to_another_dtype(k):
     pair = Pair(k=k).train()
     for model in pair.ours + pair.theirs:
         model.float()
-    pair.plain.load_state_dict(pair.plain.state_dict())  # torch must be told to convert its momenta
+    for entry in pair.plain.state.values():  # torch does not convert its momenta
+        entry["momentum_buffer"] = entry["momentum_buffer"].float()
     pair.train().assert_equal(1e-6)
 
 
 @both_methods
-def test_it_follows_parameters_and_layers_that_were_replaced(k):
+def test_parameters_that_are_loaded_by_assignment_keep_their_momenta(k):
     pair = Pair(k=k).train()
     for model in pair.ours:
         model.load_state_dict(copy.deepcopy(model.state_dict()), assign=True)
     pair.train().assert_equal()
-    pair.ours[pair.optimizer.active[0]][2] = copy.deepcopy(pair.ours[pair.optimizer.active[0]][2])
+
+
+@both_methods
+@pytest.mark.parametrize("width", [2, 7])
+def test_a_replaced_layer_has_no_momentum(k, width):
+    pair, head = Pair(k=k).train(), nn.Linear(4, width).double()
+    for model in pair.ours + pair.theirs:
+        model[4] = copy.deepcopy(head)
+    pair.plain.param_groups[0]["params"] = parameters(pair.theirs)
     pair.train().assert_equal()
+
+
+@pytest.mark.parametrize("gossip", ["rows", "dsgd", "teleportation"])
+def test_an_added_layer_is_mixed(gossip):
+    models, W = copies(mlp(), 4 if gossip == "teleportation" else 2), torch.full((2, 2), 0.5)
+    rows = tk.as_rows(models) if gossip == "rows" else tk.GossipSGD(models, W, 0.1, active=[0, 1])
+    for model in models:
+        model[0].adapter = nn.Linear(4, 4)
+    mean = (models[0][0].adapter.weight + models[1][0].adapter.weight) / 2
+    rows.gossip(W) if gossip == "rows" else rows.step(active=[len(models) - 2, len(models) - 1])
+    assert torch.equal(models[-1][0].adapter.weight, mean)
 
 
 class Mixed(nn.Module):
@@ -320,7 +397,7 @@ def test_training_goes_on_from_a_state_dict(k, store):
 def test_the_state_has_the_momenta_of_torch(k):
     pair = Pair(k=k).train()
     ours, theirs = (optimizer.state_dict()["state"] for _, optimizer in pair.both())
-    torch.testing.assert_close(ours, theirs)
+    torch.testing.assert_close({i: entry for i, entry in ours.items() if entry}, theirs)
 
 
 @both_methods
@@ -340,17 +417,17 @@ def test_a_saved_module_has_only_its_own_row():
 
 def test_a_step_is_one_call_on_the_same_memory(monkeypatch):
     pair, calls = Pair().train(1), []
-    addresses = [(p.data_ptr(), p.grad.data_ptr()) for p in parameters(pair.ours)]
+    addresses = [p.data_ptr() for p in parameters(pair.ours)]
     sgd_mix = tk.sgd_mix
     monkeypatch.setattr(tk.ops, "sgd_mix", lambda *a, **k: calls.append(sgd_mix(*a, **k)))
     pair.train(3)
     assert [tuple(rows.shape) for rows in calls] == [(5, 50)] * 3
-    assert [(p.data_ptr(), p.grad.data_ptr()) for p in parameters(pair.ours)] == addresses
+    assert [p.data_ptr() for p in parameters(pair.ours)] == addresses
 
 
 def test_holders_are_uniform_and_depend_only_on_the_seed():
     def draws(seed, rounds):
-        models = [nn.Linear(1, 1, bias=False) for _ in range(4)]
+        models = copies(nn.Linear(1, 1, bias=False), 4)
         optimizer = tk.GossipSGD(models, torch.eye(2), lr=0.1, seed=seed)
         return [optimizer.step() or tuple(optimizer.active) for _ in range(rounds)]
 
@@ -377,10 +454,55 @@ def test_a_backward_pass_through_old_values_is_refused():
         loss.backward()
 
 
-def test_a_deleted_optimiser_leaves_no_hooks():
-    models = Pair().train(1).ours
-    gc.collect()
-    assert not any(p._post_accumulate_grad_hooks for p in parameters(models))
+def test_different_weights_are_refused_until_they_are_equal_or_a_state_is_loaded():
+    models = [mlp() for _ in range(3)]
+    optimizer, before = make(models), copy.deepcopy(models[1].state_dict())
+    optimizer.load_state_dict(optimizer.state_dict())  # as Accelerate does
+    with pytest.raises(ValueError, match=r"Nodes.*deepcopy.*allow_different_weights"):
+        optimizer.step()
+    torch.testing.assert_close(models[1].state_dict(), before, rtol=0, atol=0)
+    for model in models:
+        model.load_state_dict(before)
+    optimizer.step()
+    resumed = make([mlp() for _ in range(3)])
+    resumed.load_state_dict(optimizer.state_dict())
+    resumed.step()
+
+
+@pytest.mark.parametrize("momentum", [0, 0.9])
+@pytest.mark.parametrize(("k", "flatten"), [(5, False), (5, True), (3, False)])
+def test_torch_s_checkpoints_take_no_round_and_lose_none(k, momentum, flatten):
+    options = checkpoints.StateDictOptions(flatten_optimizer_state_dict=flatten)
+    pair = Pair(k=k, period=3, momentum=momentum)
+    for rounds in (0, 4):
+        pair.train(rounds).optimizer.zero_grad()
+        models, old = nn.ModuleList(pair.ours), pair.optimizer
+        state = checkpoints.get_optimizer_state_dict(models, old, options=options)
+        assert old.round == rounds
+        pair.assert_equal()
+    pair.optimizer = tk.GossipSGD(models, pair.matrices, lr=1.0, momentum=momentum, seed=7)
+    checkpoints.set_optimizer_state_dict(models, pair.optimizer, state, options=options)
+    assert (pair.optimizer.round, pair.optimizer.active) == (4, old.active)
+    pair.train().assert_equal()
+
+
+@both_methods
+def test_another_matrix_may_be_assigned(k):
+    pair = Pair(k=k).train()
+    pair.optimizer.mixing = pair.matrices = [directed(k, 5), directed(k, 6)]
+    pair.train().assert_equal()
+
+
+def test_groups_are_set_up_in_linear_time(monkeypatch):
+    def hashes(n):
+        calls.clear()
+        models = copies(mlp(), n)
+        make(models, params=[{"params": model.parameters()} for model in models])
+        return len(calls)
+
+    calls = []
+    monkeypatch.setattr(torch.Tensor, "__hash__", lambda p: calls.append(1) or id(p))
+    assert hashes(80) < 2.2 * hashes(40)
 
 
 @both_methods
@@ -416,7 +538,7 @@ def test_adam_gossips_through_the_rows(change):
 
 
 def make(models=None, mixing=None, **options):
-    models = [mlp() for _ in range(3)] if models is None else models
+    models = copies(mlp(), 3) if models is None else models
     return tk.GossipSGD(models, directed(2) if mixing is None else mixing, **OPTIONS | options)
 
 
@@ -427,12 +549,12 @@ def tied_by_data():
 
 
 def with_groups(groups):
-    models = [mlp(), mlp()]
+    models = copies(mlp(), 2)
     return make(models, params=groups(*(list(model.parameters()) for model in models)))
 
 
 def after_change(change):
-    models = [mlp(), mlp()]
+    models = copies(mlp(), 2)
     optimizer = make(models)
     change(models)
     optimizer.step()
@@ -448,16 +570,26 @@ BAD = {
     'shares its memory with "0.weight"': lambda: make([tied_by_data(), tied_by_data()]),
     "has no values yet": lambda: make([nn.LazyLinear(1), nn.LazyLinear(1)]),
     "real numbers": lambda: make([nn.Linear(1, 1, dtype=torch.complex64) for _ in range(2)]),
-    "from 1 to the 3 modules, got [4]": lambda: make(mixing=directed(4)),
+    "has 4 rows, expected one for each of at most 3 nodes": lambda: make(mixing=directed(4)),
     "got [2, 3]": lambda: make(mixing=[directed(2), directed(3)]),
-    "use Mixing.from_dense(W)": lambda: make(mixing="ring"),
+    "use Mixing.from_dense(W)": lambda: make(mixing=[[1.0]]),
+    'did you mean "ring"?': lambda: make(mixing="rnig"),
+    "row 0 of W sums to 0.99": lambda: make(mixing=0.33 * torch.ones(3, 3, dtype=torch.float64)),
+    "row 1 of W sums to 2": lambda: setattr(make(), "mixing", torch.tensor([[1, 0], [1, 1]])),
+    "divide each row by its sum": lambda: tk.as_rows([mlp()]).gossip(torch.ones(1, 1) / 2),
+    "each of the 2 active nodes": lambda: setattr(make(), "mixing", torch.eye(3)),
+    "each of the 3 active nodes": lambda: make(active=3),
+    "personal must name layers": lambda: make(personal=["head"]),
+    "more than one parameter group": lambda: with_groups(
+        lambda a, b: [{"params": a}, {"params": b}, {"params": a}]
+    ),
     "lr must be 0 or more": lambda: make(lr=-1),
     "lr must be a number": lambda: make(lr="0.1"),
     "nesterov needs a momentum": lambda: make(nesterov=True, momentum=0),
     "seed must be an integer": lambda: make(seed=0.5),
     "2 distinct nodes in 0..2": lambda: make().step(active=[1, 1]),
     "got [0, 3]": lambda: make(active=[0, 3]),
-    "a list of integers": lambda: make(active=2),
+    "a list of integers": lambda: make(active=2.0),
     "use a matrix with fewer rows": lambda: make(mixing=directed(3), active=[2, 1, 0]),
     "belongs to none of the modules": lambda: make(params=mlp().parameters()),
     "of module 1 is in no group": lambda: with_groups(lambda a, _: a),

@@ -31,7 +31,7 @@ GRAPHS: dict[str, Callable[..., list[Mixing]]] = {
 
 def build_graph(choice: str | Mapping[str, Any], n: int) -> list[Mixing]:
     """Return the matrices of a period on n nodes, given a name or a dict of "name" and options."""
-    options = {"name": choice} if isinstance(choice, str) else dict(choice)
+    options: dict[str, Any] = {"name": choice} if isinstance(choice, str) else dict(choice)
     name = str(options.pop("name", None))
     if degree := base_degree(name):
         if options.setdefault("degree", degree) != degree:

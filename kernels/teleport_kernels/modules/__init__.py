@@ -1,1 +1,1 @@
-"""The parts of `GossipSGD` and `as_rows`: the tensors of torch modules as views of flat rows."""
+"""The parts of `Nodes`, `GossipSGD` and `as_rows`: torch modules as views of flat rows."""

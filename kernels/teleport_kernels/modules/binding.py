@@ -7,9 +7,9 @@ whatever has changed.
 
 from __future__ import annotations
 
-import operator
-from collections.abc import Hashable, Iterable, Mapping, Sequence, ValuesView
-from itertools import chain
+import functools
+from collections import defaultdict
+from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -17,62 +17,94 @@ from torch import Tensor, nn
 
 from teleport_kernels import ops
 from teleport_kernels.checks import DTYPES
-from teleport_kernels.modules.views import Block, Form, Rows, find_blocks, lend, take_in
+from teleport_kernels.graphs.sequence import on_device
+from teleport_kernels.mixing import Mixing
+from teleport_kernels.modules.gradients import Gradients
+from teleport_kernels.modules.views import Form, Rows, lend, take_in
+from teleport_kernels.modules.watch import Watch
 from teleport_kernels.tensors import has_memory, shown
 
-_requires_grad = operator.attrgetter("requires_grad")
+NO_GROUP = -1
 
 
-class Watch(NamedTuple):
-    """What some modules looked like. It is checked in each step, so all loops run in C."""
+class Block:
+    """Parameters of one dtype, device and group. They share a tensor, and so a call of a kernel.
 
-    slots: list[ValuesView[Any]]
-    """Live views of the dicts in which modules keep their parameters and children."""
-    members: list[Any]
-    """What these held."""
-    parameters: list[Tensor]
-    requires_grad: list[bool]
-    bound: list[Tensor]
-    """The parameters that are views of rows, in the order of the views."""
-    addresses: list[int]
-    strides: list[tuple[int, ...]]
+    Args:
+        names: Those of the parameters.
+        groups: For each module the number of their group; empty if the kernel does not step them.
+        by_module: The parameters of each of n modules, by name.
+        k: The number of active modules. Values have n rows, and gradients and momenta have k.
+    """
 
-    @classmethod
-    def of(cls, module: nn.Module, bound: list[Tensor]) -> Watch:
-        """Look at one module."""
-        dicts = [d for each in module.modules() for d in (each._parameters, each._modules) if d]
-        slots: list[ValuesView[Any]] = [d.values() for d in dicts]
-        parameters: list[Tensor] = list(module.parameters())
-        return cls(
-            slots,
-            list(chain.from_iterable(slots)),
-            parameters,
-            [p.requires_grad for p in parameters],
-            bound,
-            [p.data_ptr() for p in bound],
-            [p.stride() for p in bound],
-        )
+    def __init__(
+        self,
+        names: Sequence[str],
+        groups: tuple[int, ...],
+        by_module: Sequence[Mapping[str, Tensor]],
+        k: int,
+    ) -> None:
+        if NO_GROUP in groups:
+            raise ValueError(
+                f'"{names[0]}" of module {groups.index(NO_GROUP)} is in no group, unlike that of '
+                "another module: pass the parameters of all modules"
+            )
+        self.groups, self._k = groups, k
+        self.has_one_group = len(set(groups)) == 1
+        self.forms = {name: Form.of(by_module[0][name]) for name in names}
+        self.parameters = [parameters[name] for parameters in by_module for name in names]
+        self.values = Rows(self.forms, len(by_module))
+        self.device = self.values.tensor.device
+        self.gradients = Gradients(self.forms, k)
+        self.take_back(range(len(by_module)))
 
-    @classmethod
-    def joined(cls, watches: Iterable[Watch]) -> Watch:
-        """Make one of several."""
-        return cls._make(list(chain.from_iterable(lists)) for lists in zip(*watches, strict=True))
+    @functools.cached_property
+    def momenta(self) -> Rows:
+        """Allocated when a step first needs them."""
+        return Rows(self.forms, self._k)
 
-    def has_same_members(self) -> bool:
-        """Tell whether no parameter or child has been replaced."""
-        members = list(chain.from_iterable(self.slots))
-        return len(members) == len(self.members) and all(
-            map(operator.is_, members, self.members, strict=True)
-        )
+    def parameters_of(self, nodes: Iterable[int] | None) -> list[Tensor]:
+        """List the parameters of some modules, or of all for None, row by row."""
+        return self.parameters if nodes is None else self._pick(self.parameters, nodes)
 
-    def is_unchanged(self) -> bool:
-        """Tell whether, besides, no parameter has moved, or has been frozen or unfrozen."""
-        return (
-            self.has_same_members()
-            and list(map(Tensor.data_ptr, self.bound)) == self.addresses
-            and list(map(Tensor.stride, self.bound)) == self.strides
-            and list(map(_requires_grad, self.parameters)) == self.requires_grad
-        )
+    def fits(self, nodes: Sequence[int]) -> bool:
+        """Tell whether the parameters of these modules still have the forms of their rows."""
+        return list(map(Form.of, self.parameters_of(nodes))) == [*self.forms.values()] * len(nodes)
+
+    def take_back(self, nodes: Sequence[int]) -> None:
+        """Make each parameter of these modules an alias of its view, with its present values."""
+        parameters, views = self.parameters_of(nodes), self._pick(self.values.views, nodes)
+        for i in take_in(views, parameters):
+            parameters[i].data = lend(views[i])
+
+    def _pick(self, tensors: list[Tensor], nodes: Iterable[int]) -> list[Tensor]:
+        width = len(self.forms)
+        return [each for node in nodes for each in tensors[node * width : (node + 1) * width]]
+
+
+class Layout(NamedTuple):
+    """The rows of all modules. A change of the parameters, or of their forms, needs a new one."""
+
+    blocks: list[Block]
+    watches: list[Watch]
+    """By module."""
+    whole: Watch
+
+    def watch(self, nodes: Iterable[int] | None) -> Watch:
+        """Return the watch of some modules, or of all for None."""
+        return self.whole if nodes is None else Watch.joined(self.watches[node] for node in nodes)
+
+    def gossip(self, mixing: Mixing) -> None:
+        """Replace the parameters of each module i by `sum_j W[i, j] x_j`."""
+        for block in self.blocks:
+            x = block.values.tensor
+            ops.gossip_mix(x, on_device(mixing, block.device), out=x)
+        self.mark_written(None)
+
+    def mark_written(self, nodes: Iterable[int] | None) -> None:
+        """Let autograd refuse a backward pass that needs the old values of these modules."""
+        for block in self.blocks:
+            torch.autograd.graph.increment_version(block.parameters_of(nodes))
 
 
 class Binding:
@@ -80,86 +112,119 @@ class Binding:
 
     Args:
         modules: One for each node.
-        groups: The names of the parameters to bind, each with its group; None for all in one.
+        k: The number of modules that are active in a round.
+        personal: The names of layers or parameters that are never bound.
+        held_once: For `Nodes`, the frozen parameters that its modules share. With it, a parameter
+            that has been bound stays so when it is frozen.
     """
 
-    blocks: list[Block]
-    rows: Rows
-    """A new object after each change of the parameters' forms, or of the parameters themselves."""
-    watches: list[Watch]
-    """By module."""
-    whole: Watch
-
     def __init__(
-        self, modules: list[nn.Module], groups: Mapping[str, Hashable] | None = None
+        self,
+        modules: list[nn.Module],
+        k: int,
+        personal: Collection[str] = (),
+        held_once: Collection[Tensor] | None = None,
     ) -> None:
-        self.modules = modules
-        self._groups = groups
-        self._lay_out()
+        self.modules, self.personal, self._k = modules, personal, k
+        self._held_once = held_once
+        self._ever_bound: set[str] = set()
+        self._groups: Mapping[str, tuple[int, ...]] = {}
+        self._left_out: Collection[str] = ()
+        self.layout: Layout | None = None
+        """That of the latest update."""
 
-    def watch(self, nodes: Iterable[int] | None) -> Watch:
-        """Return the watch of some modules, or of all for None."""
-        return self.whole if nodes is None else Watch.joined(self.watches[node] for node in nodes)
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"layout": None}  # copies of the views would not be views
 
-    def update(self, nodes: Sequence[int] | None = None) -> list[Tensor]:
-        """Make the rows of some modules, or of all, hold their parameters again; return these."""
-        watch = self.watch(nodes)
-        if watch.is_unchanged():
-            return watch.bound
-        changed = [node for node, each in enumerate(self.watches) if not each.is_unchanged()]
-        if all(map(self._fits_its_row, changed)):
-            _move_into(self.rows.views_of(changed), self.watch(changed).bound)
-        else:
-            self._lay_out()
-        return self.watch(nodes).bound
+    def regroup(self, groups: Mapping[str, tuple[int, ...]], left_out: Collection[str]) -> None:
+        """Set by name the group in each module, and the parameters that are not to be bound."""
+        self._groups, self._left_out, self.layout = groups, left_out, None
 
-    def consensus(self, nodes: list[int] | None = None) -> tuple[dict[str, Tensor], Tensor]:
-        """Return the mean of some modules by parameter, and their squared distances to it."""
-        self.update(nodes)
-        means: dict[str, Tensor] = {}
-        distances = []
-        for block, rows in zip(self.blocks, self.rows.tensors, strict=True):
-            mean, distance = ops.consensus(rows if nodes is None else rows[nodes])
-            means.update(zip(block.forms, block.views(mean), strict=True))
-            distances.append(distance.to(self.rows.tensors[0].device))
-        return means, torch.stack(distances).sum() if distances else torch.zeros(())
+    def update(self, nodes: Sequence[int] | None = None) -> Layout:
+        """Make the rows of some modules, or of all, hold their parameters again."""
+        layout = self.layout
+        if layout is not None:
+            if layout.watch(nodes).is_unchanged():
+                return layout
+            changed = [i for i, each in enumerate(layout.watches) if not each.is_unchanged()]
+            if layout.watch(changed).has_same_roles() and all(
+                b.fits(changed) for b in layout.blocks
+            ):
+                for block in layout.blocks:
+                    block.take_back(changed)
+                return layout
+        self.layout = self._lay_out()
+        return self.layout
 
-    def _fits_its_row(self, node: int) -> bool:
-        """Tell whether only the values of a module's parameters have moved."""
-        watch = self.watches[node]
-        return (
-            watch.has_same_members()
-            and list(map(_requires_grad, watch.parameters)) == watch.requires_grad
-            and list(map(Form.of, watch.bound)) == list(map(Form.of, self.rows.views[node]))
-        )
-
-    def _lay_out(self) -> None:
+    def _lay_out(self) -> Layout:
         """Check the modules, and move them into new rows."""
-        trained = [
-            {
-                name: p
-                for name, p in module.named_parameters()
-                if p.requires_grad and (self._groups is None or name in self._groups)
-            }
-            for module in self.modules
+        by_module = [dict(module.named_parameters()) for module in self.modules]
+        self._check_held_once(by_module)
+        bound = [self._select(parameters, by_module) for parameters in by_module]
+        _check_parameters(bound)
+        names: dict[tuple[tuple[int, ...], Hashable], list[str]] = defaultdict(list)
+        for name, p in bound[0].items():
+            is_trained = any(parameters[name].requires_grad for parameters in bound)
+            names[self._groups.get(name, ()) if is_trained else (), (p.dtype, p.device)].append(
+                name
+            )
+        blocks = [Block(members, groups, bound, self._k) for (groups, _), members in names.items()]
+        if self._held_once is not None:
+            self._ever_bound.update(bound[0])
+        watches = [
+            Watch.of(module, list(parameters.values()))
+            for module, parameters in zip(self.modules, bound, strict=True)
         ]
-        _check_parameters(trained)
-        forms = {name: Form.of(p) for name, p in trained[0].items()}
-        blocks = find_blocks(forms, self._groups or {})
-        self.blocks, self.rows = blocks, Rows(blocks, len(trained))
-        names = [name for block in blocks for name in block.forms]
-        self.watches = []
-        for module, parameters, views in zip(self.modules, trained, self.rows.views, strict=True):
-            bound: list[Tensor] = [parameters[name] for name in names]
-            _move_into(views, bound)
-            self.watches.append(Watch.of(module, bound))
-        self.whole = Watch.joined(self.watches)
+        return Layout(blocks, watches, Watch.joined(watches))
+
+    def _select(
+        self, parameters: Mapping[str, Tensor], by_module: Sequence[Mapping[str, Tensor]]
+    ) -> dict[str, Tensor]:
+        """Return those of a module's parameters that are to be mixed."""
+
+        def is_mixed(name: str, p: Tensor) -> bool:
+            if name in self._left_out or is_within(name, self.personal):
+                return False
+            if p.requires_grad:
+                return True
+            return name in self._ever_bound and by_module[0].get(name) is not by_module[-1].get(
+                name
+            )
+
+        return {name: p for name, p in parameters.items() if is_mixed(name, p)}
+
+    def _check_held_once(self, by_module: Sequence[Mapping[str, Tensor]]) -> None:
+        """Refuse to train a parameter of which there is only one copy."""
+        unfrozen = {p for p in self._held_once or () if p.requires_grad}
+        for name, p in by_module[0].items():
+            if p in unfrozen:
+                raise ValueError(
+                    f'"{name}" was frozen when the nodes were made, so they share one copy, which '
+                    "cannot be trained: unfreeze it in the model before you call tk.Nodes, and "
+                    "freeze it in the nodes until you need it"
+                )
 
 
-def _move_into(views: Sequence[Tensor], parameters: Sequence[Tensor]) -> None:
-    """Make each parameter an alias of its view, with the values that it has now."""
-    for i in take_in(views, parameters):
-        parameters[i].data = lend(views[i])
+def is_within(name: str, parts: Iterable[str]) -> bool:
+    """Tell whether the name of a tensor or layer is one of `parts`, or lies below one."""
+    return any(name == part or name.startswith(f"{part}.") for part in parts)
+
+
+def list_personal(personal: Any, modules: Sequence[nn.Module]) -> list[str]:
+    """Return the names of the parts that stay at their node, and refuse those that name nothing."""
+    parts = (
+        list(personal)
+        if isinstance(personal, Iterable) and not isinstance(personal, str)
+        else [personal]
+    )
+    names = [name for name, _ in (*modules[0].named_parameters(), *modules[0].named_buffers())]
+    for part in parts:
+        if not isinstance(part, str) or not any(is_within(name, [part]) for name in names):
+            raise ValueError(
+                f"personal must name layers, parameters or buffers, got {shown(part)}: the modules "
+                f"have {shown(names)}"
+            )
+    return parts
 
 
 def list_modules(modules: Any) -> list[nn.Module]:
@@ -171,7 +236,7 @@ def list_modules(modules: Any) -> list[nn.Module]:
         got = shown(strangers[0]) if strangers else "none"
         raise ValueError(
             f"modules must be a list with a module for each node, got {got}: "
-            "use [copy.deepcopy(model) for _ in range(n)]"
+            "use tk.Nodes(model, n, graph), or [copy.deepcopy(model) for _ in range(n)]"
         )
     return listed
 
@@ -201,10 +266,15 @@ def _check_parameters(trained: Sequence[Mapping[str, Tensor]]) -> None:
                 )
 
 
-def _check_parameter(where: str, p: Tensor, first: Tensor) -> None:
-    """Refuse a parameter that the kernels cannot mix, or that differs from that of module 0."""
+def check_has_values(where: str, p: Tensor) -> None:
+    """Refuse a parameter of a lazy module, or one on the meta device."""
     if isinstance(p, nn.UninitializedParameter) or p.is_meta:
         raise ValueError(f"{where} has no values yet: initialise it, as by a first forward pass")
+
+
+def _check_parameter(where: str, p: Tensor, first: Tensor) -> None:
+    """Refuse a parameter that the kernels cannot mix, or that differs from that of module 0."""
+    check_has_values(where, p)
     if p.dtype not in DTYPES or p.layout != torch.strided or not has_memory(p):
         raise ValueError(
             f"{where} must be a plain, dense tensor of real numbers, got a {type(p).__name__} of "

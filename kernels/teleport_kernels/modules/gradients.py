@@ -1,86 +1,84 @@
-"""The gradients of the active modules, as views of flat rows into which `backward` adds."""
+"""The gradients of k modules as rows.
+
+The parameters keep torch's contract: a gradient is None until `backward` makes one, and nothing
+overwrites it afterwards. So a step copies the gradients into rows of its own. A batched pass gives
+each parameter's gradients as rows already, and the kernel reads those where they are.
+"""
 
 from __future__ import annotations
 
 import functools
 import operator
 import weakref
-from collections.abc import Iterable, Sequence
+from collections.abc import Mapping, Sequence
 
+import torch
 from torch import Tensor
-from torch.utils.hooks import RemovableHandle
 
-from teleport_kernels.modules.views import Block, Rows, take_in
+from teleport_kernels.modules.views import Form, Rows, by_row, flatten
 
 _grad = operator.attrgetter("grad")
 
 
-class GradientRows:
-    """A row of gradients for each of k tokens.
+class Gradients:
+    """The gradients of a block. All lists of parameters are those of k modules, row by row."""
 
-    Torch's SGD skips a parameter whose gradient is None. A view is never None, so a hook notes
-    which parameters `backward` has reached.
+    def __init__(self, forms: Mapping[str, Form], k: int) -> None:
+        self._forms, self._k = forms, k
+        self._stacks: list[weakref.ref[Tensor]] = []
+        """The results of the latest batched pass, (k, ...). They live as long as their views."""
+        self._addresses: list[int] = []
 
-    Args:
-        blocks: The layout of a row.
-        k: The number of rows.
-        parameters: Those of all modules, active or not.
-    """
+    @functools.cached_property
+    def rows(self) -> Rows:
+        """The copies of the gradients."""
+        return Rows(self._forms, self._k)
 
-    def __init__(self, blocks: Sequence[Block], k: int, parameters: Iterable[Tensor]) -> None:
-        self.rows = Rows(blocks, k)
-        self.views = self.rows.views_of(range(k))
-        self._addresses = [view.data_ptr() for view in self.views]
-        self._reached: dict[int, Tensor] = {}
-        """The parameters that have got a gradient since it was last dropped, by their id."""
-        note = self._reached.__setitem__  # a function in Python would slow down small models
-        hooks = [
-            p.register_post_accumulate_grad_hook(functools.partial(note, id(p)))  # type: ignore[no-untyped-call]
-            for p in parameters
-        ]
-        weakref.finalize(self, _remove, hooks)
-        self._has_inactive = len(hooks) > len(self.views)
+    def collect(self, parameters: Sequence[Tensor]) -> list[int]:
+        """Copy the gradients into `rows`. Return the positions of those that are None."""
+        grads = list(map(_grad, parameters))
+        present = [i for i, grad in enumerate(grads) if grad is not None]
+        if present:
+            views = self.rows.views
+            dense = [grads[i].to_dense() if grads[i].is_sparse else grads[i] for i in present]
+            torch._foreach_copy_([views[i] for i in present], dense)
+        return [i for i, grad in enumerate(grads) if grad is None]
 
-    def zero(self, active: Sequence[Tensor], *, set_to_none: bool) -> None:
-        """Give the parameters of the active modules gradients of zero, and drop those of others."""
-        for rows in self.rows.tensors:
-            rows.zero_()
-        if self._has_inactive or not self._are_views(active):
-            with_gradient = {id(p): p for p in active if p.grad is not None}
-            self.drop(())
-            self._reached.update(with_gradient)
-            for p, view in zip(active, self.views, strict=True):
-                p.grad = view.detach()
-        if set_to_none:
-            self._reached.clear()
-
-    def drop(self, parameters: Iterable[Tensor]) -> None:
-        """Set the gradients of these parameters, and of all that were reached, to None."""
-        for p in (*parameters, *self._reached.values()):
-            p.grad = None
-        self._reached.clear()
-
-    def collect(self, active: Sequence[Tensor]) -> list[int]:
-        """Bring the gradients into the rows. Return the positions of those that may be missing."""
-        if not self._are_views(active):
-            for i in take_in(self.views, [p.grad for p in active]):
-                p = active[i]
-                if p.grad is None:
-                    self._reached.pop(id(p), None)
-                else:
-                    p.grad = self.views[i].detach()
-                    self._reached[id(p)] = p
-        if len(self._reached) == len(active) and not self._has_inactive:
-            return []
-        return [i for i, p in enumerate(active) if id(p) not in self._reached]
-
-    def _are_views(self, active: Sequence[Tensor]) -> bool:
+    def stacked(self, parameters: Sequence[Tensor]) -> list[Tensor] | None:
+        """Return rows (k, size) for each name, if all gradients are those of a batched pass."""
+        stacks = [stack for ref in self._stacks if (stack := ref()) is not None]
+        if len(stacks) != len(self._forms):
+            return None
         try:
-            return list(map(Tensor.data_ptr, map(_grad, active))) == self._addresses
+            addresses = list(map(Tensor.data_ptr, map(_grad, parameters)))
         except TypeError, RuntimeError:  # a gradient is None, or sparse
-            return False
+            return None
+        return list(map(flatten, stacks)) if addresses == self._addresses else None
+
+    def accumulate(self, parameters: Sequence[Tensor], stacks: Sequence[Tensor | None]) -> None:
+        """Add the result of a batched pass: for each name (k, ...), or None if it was unused."""
+        step = len(stacks)
+        used = {
+            i: _in_form(stack, form)
+            for i, (stack, form) in enumerate(zip(stacks, self._forms.values(), strict=True))
+            if stack is not None
+        }
+        if len(used) == step and all(grad is None for grad in map(_grad, parameters)):
+            grads = by_row(list(used.values()))
+            for p, grad in zip(parameters, grads, strict=True):
+                p.grad = grad
+            self._stacks = list(map(weakref.ref, used.values()))
+            self._addresses = list(map(Tensor.data_ptr, grads))
+            return
+        for i, stack in used.items():
+            for p, grad in zip(parameters[i::step], stack, strict=True):
+                p.grad = grad if p.grad is None else p.grad.add_(grad)
 
 
-def _remove(hooks: Iterable[RemovableHandle]) -> None:
-    for hook in hooks:
-        hook.remove()
+def _in_form(stack: Tensor, form: Form) -> Tensor:
+    """Return gradients (k, ...) whose rows lie in memory as the parameter does."""
+    strides = (form.shape.numel(), *form.strides)
+    dense = stack.to_dense()
+    if dense.stride() == strides:
+        return dense
+    return dense.new_empty_strided(dense.shape, strides).copy_(dense)

@@ -2,34 +2,43 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Mapping, MutableMapping, Sequence
 from typing import Any
 
 from torch import Tensor
 
-from teleport_kernels.modules.views import Block, Rows, take_in
+from teleport_kernels.modules.binding import Block
+from teleport_kernels.modules.views import take_in
 
 State = MutableMapping[Tensor, Any]
 
 BUFFER = "momentum_buffer"
 """The key of torch's SGD."""
 
+_buffer = operator.itemgetter(BUFFER)
 
-class MomentumRows:
-    """A row of momenta for each of k tokens. The state is the truth: users load and clear it."""
 
-    def __init__(self, blocks: Sequence[Block], k: int) -> None:
-        self.rows = Rows(blocks, k)
-        self.views = self.rows.views_of(range(k))
+class Momenta:
+    """Keeps the momenta of some blocks in their rows. The state is the truth: users change it."""
+
+    def __init__(self) -> None:
+        self._blocks: list[Block] = []
         self._addresses: list[int] | None = None
 
-    def collect(self, state: State, active: Sequence[Tensor]) -> None:
-        """Bring the momenta of the active modules' parameters into the rows; zeros if missing."""
-        if self._addresses is not None and _addresses(state) == self._addresses:
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Momenta, ()  # copies of the views would not be views
+
+    def collect(self, state: State, blocks: list[Block], nodes: Sequence[int] | None) -> None:
+        """Bring the momenta of these modules, or of all, into the rows; zeros if missing."""
+        is_known = nodes is None and blocks == self._blocks and self._addresses is not None
+        if is_known and _addresses(state) == self._addresses:
             return
-        for i in take_in(self.views, [state[p].get(BUFFER) for p in active]):
-            state[active[i]] = state[active[i]] | {BUFFER: self.views[i].detach()}
-        self._addresses = _addresses(state)
+        for block in blocks:
+            parameters, views = block.parameters_of(nodes), block.momenta.views
+            for i in take_in(views, [state[p].get(BUFFER) for p in parameters]):
+                state[parameters[i]] = state[parameters[i]] | {BUFFER: views[i].detach()}
+        self._blocks, self._addresses = blocks, _addresses(state)
 
 
 def move_state(
@@ -42,13 +51,13 @@ def move_state(
         (successor[name], entry)
         for holder, successor in zip(holders, successors, strict=True)
         for name, p in holder.items()
-        if (entry := state.pop(p, None))
+        if (entry := state.pop(p, None)) and name in successor
     ]
     state.update(moved)
 
 
 def _addresses(state: State) -> list[int] | None:
     try:
-        return [entry[BUFFER].data_ptr() for entry in state.values() if entry]
-    except KeyError, AttributeError:  # a buffer was deleted, or set to None
+        return list(map(Tensor.data_ptr, map(_buffer, filter(None, state.values()))))
+    except KeyError, TypeError, RuntimeError:  # a buffer was deleted, is None, or is sparse
         return None

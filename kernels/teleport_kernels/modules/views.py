@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from itertools import accumulate, chain
 from typing import NamedTuple
 
 import torch
@@ -11,6 +11,9 @@ from torch import Tensor
 from torch.utils.dlpack import from_dlpack, to_dlpack  # type: ignore[attr-defined]
 
 from teleport_kernels.backends import cpu
+
+GPU_ALIGNMENT = 16
+"""In bytes. The kernels of `torch.compile` assume that a parameter begins at a multiple of it."""
 
 
 class Form(NamedTuple):
@@ -29,53 +32,37 @@ class Form(NamedTuple):
         return cls(tensor.shape, tensor.dtype, tensor.device, dense.stride())
 
 
-class Block(NamedTuple):
-    """Parameters of one dtype, device and group. They share a tensor, and so a call of a kernel."""
-
-    group: Hashable
-    forms: dict[str, Form]
-
-    def views(self, row: Tensor) -> list[Tensor]:
-        """Cut a row, (P,), into the parameters."""
-        parts = row.split_with_sizes([form.shape.numel() for form in self.forms.values()])
-        return [
-            part.as_strided(form.shape, form.strides)
-            for part, form in zip(parts, self.forms.values(), strict=True)
-        ]
-
-    def zeros(self, count: int) -> Tensor:
-        """Allocate so many rows, (count, P)."""
-        first = next(iter(self.forms.values()))
-        width = sum(form.shape.numel() for form in self.forms.values())
-        like = torch.empty(0, width, dtype=first.dtype, device=first.device)
-        return cpu.new_rows(like, count).zero_()
-
-
-def find_blocks(forms: Mapping[str, Form], groups: Mapping[str, Hashable]) -> list[Block]:
-    """Sort parameters, by name, into as few blocks as possible."""
-    blocks: dict[tuple[Hashable, ...], dict[str, Form]] = defaultdict(dict)
-    for name, form in forms.items():
-        blocks[groups.get(name), form.dtype, form.device][name] = form
-    return [Block(group, members) for (group, *_), members in blocks.items()]
-
-
 class Rows:
-    """A tensor of rows for each block, which begin as zeros."""
+    """So many rows of zeros for parameters of one dtype and device, given by name."""
 
-    def __init__(self, blocks: Sequence[Block], count: int) -> None:
-        self.tensors: list[Tensor] = []
-        self.views: list[list[Tensor]] = [[] for _ in range(count)]
-        """By row, the parameters of all blocks. Hand out only aliases, since `.data = ` would move
-        a view elsewhere."""
+    def __init__(self, forms: Mapping[str, Form], count: int) -> None:
+        _, dtype, device, _ = next(iter(forms.values()))
+        unit = 1 if device.type == "cpu" else GPU_ALIGNMENT // dtype.itemsize
+        sizes = [-(-form.shape.numel() // unit) * unit for form in forms.values()]
+        *offsets, width = accumulate(sizes, initial=0)
         with torch.inference_mode(False):  # or they could not be written outside of it
-            for block in blocks:
-                self.tensors.append(block.zeros(count))
-                for views, row in zip(self.views, self.tensors[-1], strict=True):
-                    views += block.views(row)
+            like = torch.empty(0, width, dtype=dtype, device=device)
+            self.tensor = cpu.new_rows(like, count).zero_()
+            """(count, P)."""
+            self.stacks = [
+                self.tensor.as_strided((count, *form.shape), (width, *form.strides), offset)
+                for form, offset in zip(forms.values(), offsets, strict=True)
+            ]
+            """For each parameter, its columns as a tensor (count, ...)."""
+            self.columns = list(map(flatten, self.stacks))
+            """The same as (count, size)."""
+            self.views = by_row(self.stacks)
+            """The parameters of all rows. Hand out only aliases, since `.data = ` moves a view."""
 
-    def views_of(self, rows: Iterable[int]) -> list[Tensor]:
-        """List the views of some rows, row after row."""
-        return [view for row in rows for view in self.views[row]]
+
+def flatten(stack: Tensor) -> Tensor:
+    """View a tensor (k, ...) whose rows have no gaps as (k, size), in the order of its memory."""
+    return stack.as_strided((len(stack), stack.shape[1:].numel()), (stack.stride(0), 1))
+
+
+def by_row(stacks: Sequence[Tensor]) -> list[Tensor]:
+    """Cut tensors (k, ...) into views: row 0 of each, then row 1 of each, and so on."""
+    return list(chain.from_iterable(zip(*map(torch.unbind, stacks), strict=True)))
 
 
 def lend(view: Tensor) -> Tensor:

@@ -1,4 +1,4 @@
-"""Calls of the kernels, and saved mixing matrices."""
+"""Calls of the kernels, and saved mixing matrices and optimisers."""
 
 import math
 import pickle
@@ -7,6 +7,7 @@ import torch
 
 import teleport_kernels as tk
 from pinned.common import numbers
+from pinned.models import frozen_module
 
 
 def stacked_kernels():
@@ -74,3 +75,32 @@ def early_mixings(kept):
             matrices = [torch.load(path, weights_only="a76095d" not in path.name)["mixing"]]
         found[path.name] = numbers({i: tk.gossip_mix(x, w) for i, w in enumerate(matrices)})
     return found
+
+
+def gossip_sgd_state(kept):
+    """A saved `GossipSGD.state_dict()` goes on with its round, its momenta and its draws."""
+    saved = torch.load(kept / "gossip_sgd.pt", weights_only=True)
+    modules = torch.nn.ModuleList(frozen_module().double() for _ in range(5))
+    x, eye = torch.arange(120.0).double().sin().reshape(5, 8, 3), torch.eye(3).double()
+    cycles = [own * eye + (1 - own) * eye.roll(1, 0) for own in (0.75, 0.5)]
+    modules.load_state_dict(saved["modules"])
+    optimizer = tk.GossipSGD(modules, cycles, 0.1, 0.5, weight_decay=0.125)
+    optimizer.load_state_dict(saved["optimizer"])
+
+    def describe():
+        mean, distance = optimizer.consensus()
+        state = optimizer.state_dict()["state"]
+        found = {"round": optimizer.round, "active": optimizer.active, "distance": float(distance)}
+        for node in optimizer.active:
+            found[f"node {node}"] = numbers(dict(modules[node][2].named_parameters()))
+        momenta = {i: entry["momentum_buffer"] for i, entry in state.items() if entry}
+        return found | {"momenta": numbers(momenta), "mean": numbers(mean)}
+
+    found = {"float64 as stored": describe(), "holders": []}
+    for _ in range(4):
+        found["holders"].append(optimizer.active)
+        optimizer.zero_grad()
+        for node in optimizer.active:
+            (modules[node](x[node]) - x[node, :, :1]).square().mean().backward()
+        optimizer.step()
+    return found | {"float64 resumed": describe()}
