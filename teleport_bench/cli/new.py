@@ -121,7 +121,6 @@ def _files_for_data(options: argparse.Namespace, label: str | None) -> dict[str,
         data=choice,
         has_classes=has_classes,
         metric=f"{what.lower()}_rows",
-        rates=[0.01, 0.03, 0.1, 0.3] if has_classes else [0.001, 0.003, 0.01, 0.03],
         label=label,
         **sizes,
     )
