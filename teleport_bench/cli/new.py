@@ -30,19 +30,19 @@ README_CELLS: dict[str, dict[str, Any]] = {
         "data": "MNIST",
         "problem": '{ problem.data = "mnist", rounds = 1000 }',
         "nodes": 16,
-        "duration": "10 minutes",
+        "duration": "3 minutes",
         "graphs": ["one_peer_ring", "base-2"],
     },
     "cifar10.toml": {
         "data": "CIFAR-10",
         "problem": '{ problem.data = "cifar10", problem.augment = "crop_flip", rounds = 5000 }',
         "nodes": 256,
-        "duration": "10 hours",
+        "duration": "22 hours",
         "graphs": ["one_peer_ring", "exponential", "base-2"],
     },
 }
 """The parts of versus/trained that `--method` offers: a cheap one, and the README's table. The
-durations are those of templates/method.py."""
+durations are those of templates/method.py, the second as `--dry-run` times it."""
 
 MIN_SAMPLES = 16  # for training; fewer leave next to nothing for four nodes and for testing
 MIN_SHARD = 16  # samples of a node, if the data allow it

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from teleport_bench.core.errors import UserError, suggest_name
-from teleport_bench.suite.points import TABLES
+from teleport_bench.suite.points import EXCLUDE, TABLES
 from teleport_bench.suite.toml import SourceMap
 
 DATA_KEY = "problem.data"
@@ -22,15 +22,15 @@ def methods_of(source: Mapping[str, Any], other: Mapping[str, Any], where: Sourc
         where: The lines of the former.
 
     Raises:
-        UserError: If such a label is unknown, or its method only runs on other data.
+        UserError: If such a label is unknown, or its method has no run within the suite's grid.
     """
     theirs = other.get("method", [])
     own = source.get("method", theirs)
     if not (_are_tables(own) and _are_tables(theirs)):
         return own  # its validation says what is wrong
-    data_sets = _data_sets_in(source.get("grid"))
+    grid = source.get("grid")
     if "method" not in source:
-        return [*filter(None, (_on_data_sets(method, data_sets) for method in theirs))]
+        return [*filter(None, (_within(method, grid) for method in theirs))]
     by_label = {str(method["label"]): method for method in theirs if "label" in method}
     methods = []
     for index, method in enumerate(own):
@@ -43,40 +43,44 @@ def methods_of(source: Mapping[str, Any], other: Mapping[str, Any], where: Sourc
                 f"{source['runs_from']} has no method {label!r}{suggest_name(label, by_label)}"
             )
             raise UserError(where.at(place, message))
-        elif borrowed := _on_data_sets(by_label[label], data_sets):
+        elif borrowed := _within(by_label[label], grid):
             methods.append(borrowed)
         else:
-            message = f"{label!r} only runs on data sets that [grid] does not have: remove it"
+            message = f"{label!r} only runs with values that [grid] does not have: remove it"
             raise UserError(where.at(place, message))
     return methods
 
 
-def _on_data_sets(method: dict[str, Any], data_sets: list[Any]) -> dict[str, Any] | None:
-    """Leave out the points of a method's own grid with other data; None if no point is left."""
-    grid = method.get("grid")
-    if not (data_sets and _data_sets_in(grid)):
-        return method
-    assert isinstance(grid, dict)
-    kept = {
-        key: [value for value in grid[key] if _data_of(key, value) in (None, *data_sets)]
-        for key in (DATA_KEY, TABLES)
-        if isinstance(grid.get(key), list)
-    }
-    return method | {"grid": grid | kept} if all(kept.values()) else None
+def _within(method: dict[str, Any], grid: Any) -> dict[str, Any] | None:
+    """Narrow a method's own lists to the values of a suite's grid; None if one has none of them.
+
+    Tables under "*" only have to agree in the data set, since methods have budgets of their own.
+    """
+    own, allowed = _lists_in(method.get("grid")), _lists_in(grid)
+    data_sets = [*allowed.get(DATA_KEY, ()), *filter(None, map(_data_of, allowed.get(TABLES, ())))]
+    kept = {}
+    for key, values in own.items():
+        if key == TABLES and data_sets:
+            kept[key] = [table for table in values if _data_of(table) in (None, *data_sets)]
+        elif key == DATA_KEY and data_sets:
+            kept[key] = [data for data in values if data in data_sets]
+        elif key in allowed and key not in (TABLES, EXCLUDE):
+            kept[key] = [value for value in values if value in allowed[key]]
+    if not all(kept.values()):
+        return None
+    return method | {"grid": method["grid"] | kept} if kept else method
 
 
-def _data_sets_in(grid: Any) -> list[Any]:
-    """Return the data sets that a parsed grid names, as they are written."""
-    lists = {key: grid.get(key) for key in (DATA_KEY, TABLES)} if isinstance(grid, dict) else {}
-    valid = {key: values for key, values in lists.items() if isinstance(values, list)}
-    return [data for key in valid for value in valid[key] if (data := _data_of(key, value))]
+def _lists_in(grid: Any) -> dict[str, list[Any]]:
+    """Return the lists of a grid that has not been validated."""
+    if not isinstance(grid, dict):
+        return {}
+    return {key: values for key, values in grid.items() if isinstance(values, list)}
 
 
-def _data_of(key: str, value: Any) -> Any:
-    """Return the data set that one value of a grid's list names, if any."""
-    if key == DATA_KEY:
-        return value
-    problem = value.get("problem") if isinstance(value, dict) else None
+def _data_of(table: Any) -> Any:
+    """Return the data set that a table under "*" names, if any."""
+    problem = table.get("problem") if isinstance(table, dict) else None
     return problem.get("data") if isinstance(problem, dict) else None
 
 

@@ -104,6 +104,8 @@ def test_with_method_no_published_run_is_trained_again(bench):
     for command, nodes in zip(commands, (16, 256), strict=True):
         suite = tb.Suite.load(command[1])
         assert {run.spec.nodes for run in suite.planned()} == {nodes}
+        graphs = {run.spec.topology["name"] for run in suite.planned()}
+        assert ("exponential" in graphs) == (nodes == 256)
         records = load_records(suite, Store(Path(command[-1], suite.name)))
         missing = {run.label for run in tuning_runs(suite, records) if run.id not in records}
         assert missing == {"lazy"}

@@ -15,9 +15,11 @@ seed = [0]
 """
 
 
-def test_no_method_keeps_a_data_set_that_the_grid_lacks(write):
+def test_no_method_keeps_a_value_that_the_grid_lacks(write):
     runs = tb.Suite.load(str(write(ON_DIGITS))).all_runs()
     assert {run.spec.problem["data"]["name"] for run in runs} == {"digits"}
+    assert "exponential" not in {run.spec.topology["name"] for run in runs}
+    assert {run.spec.nodes for run in runs} == {16}
     assert {"D-SGD", "TELEPORTATION, k=16", "All-reduce SGD"} <= {run.label for run in runs}
 
 
