@@ -23,6 +23,7 @@ CHANGED: dict[str, str] = {
     **dict.fromkeys(
         (
             "ALGORITHMS ad_psgd_async.exchange: default",
+            "DATA hub.validation: default",
             "OPTIMIZERS muon.hidden_only: default",
             "PROBLEMS quadratic.draw_optimum: default",
             "suite.tune[].strategy: default",
