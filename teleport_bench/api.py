@@ -21,12 +21,13 @@ from teleport_bench.benchmark.own_tasks import OwnTask, Written, read_tasks
 from teleport_bench.benchmark.ranking import Ranking
 from teleport_bench.core.data_folders import beside_suite
 from teleport_bench.core.errors import TeleportRuntimeWarning, UserError, counted
+from teleport_bench.core.registry import holding_versions
+from teleport_bench.data.watched import forget_changed_data
 from teleport_bench.execution.callbacks import Callback
 from teleport_bench.execution.device import pick_device
 from teleport_bench.execution.executors.local import LocalExecutor
 from teleport_bench.execution.kept import MODELS_FOLDER, count_unkept
 from teleport_bench.execution.progress import Meter
-from teleport_bench.execution.suites import forget_changes
 from teleport_bench.execution.suites import run_suite as execute
 from teleport_bench.execution.work_units import Setup
 from teleport_bench.record import Store
@@ -43,6 +44,7 @@ from teleport_bench.suite.sources import is_built_in
 from teleport_bench.suite.suite import Suite, suite_of_dict
 
 
+@holding_versions()
 def run_suite(
     suite: str | Path | Mapping[str, Any] | Suite,
     out: str | Path = "results",
@@ -57,6 +59,7 @@ def run_suite(
     update: bool = False,
     share_frozen: bool = False,
     accept_outdated: bool = False,
+    deterministic: bool = True,
 ) -> LoadedResults:
     """Run a suite and write its report, like `teleport-bench run`.
 
@@ -82,6 +85,7 @@ def run_suite(
         share_frozen: Save the frozen parameters once for all kept models, which must then be read
             with `tb.load_state_dict`.
         accept_outdated: Keep outdated runs as they are, as after an edit of a comment.
+        deterministic: Whether runs on CUDA are repeatable. False allows faster algorithms.
 
     Returns:
         The results as data frames, tables and figures.
@@ -99,6 +103,7 @@ def run_suite(
     """
     check_keep(keep)
     file = None
+    forget_changed_data()
     if isinstance(suite, Mapping):
         suite = suite_of_dict(suite, scale, check=check_tables)
     elif not isinstance(suite, Suite):
@@ -116,7 +121,7 @@ def run_suite(
     for note in suite.notes():
         if note in (*suite.search_warnings, *suite.tuning_warnings):
             warnings.warn(
-                f"teleport_bench: {suite.name}: {note}", TeleportRuntimeWarning, stacklevel=2
+                f"teleport_bench: {suite.name}: {note}", TeleportRuntimeWarning, stacklevel=3
             )
         else:
             print(f"{suite.name}: {note}", file=sys.stderr)
@@ -127,6 +132,7 @@ def run_suite(
     setup = Setup(
         str(pick_device(device)),
         is_auto=device == "auto",
+        deterministic=deterministic,
         keep=keep,
         share_frozen=share_frozen,
         accept_outdated=accept_outdated,
@@ -156,6 +162,7 @@ def run_suite(
     return results
 
 
+@holding_versions()
 def rank(
     methods: str | Mapping[str, Any] | Iterable[str | Mapping[str, Any]] | None = None,
     tasks: Written | Iterable[Written] = (),
@@ -197,7 +204,7 @@ def rank(
     """
     if isinstance(tasks, Suite):
         raise UserError("a task is not a Suite: pass the path of its file, or the dict of its keys")
-    forget_changes()
+    forget_changed_data()
     written = [tasks] if isinstance(tasks, str | Path | Mapping) else [*tasks]
     chosen = read_tasks(written)
     names = [methods] if isinstance(methods, str | Mapping) else [*(methods or users_methods())]
@@ -209,7 +216,7 @@ def rank(
         )
     contests = plan_contests(names, chosen, Path(out))
     for note in notes_on(contests, chosen):
-        warnings.warn(f"teleport_bench: {note}", TeleportRuntimeWarning, stacklevel=2)
+        warnings.warn(f"teleport_bench: {note}", TeleportRuntimeWarning, stacklevel=3)
     results: list[Outcome] = []
     for planned in contests:
         contest = planned.after_baselines() or planned

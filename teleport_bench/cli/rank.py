@@ -31,8 +31,8 @@ from teleport_bench.cli.side_by_side import run_side_by_side
 from teleport_bench.core import plugins
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.machine import cores
+from teleport_bench.data.watched import forget_changed_data
 from teleport_bench.execution.executors.choice import ExecutorChoice
-from teleport_bench.execution.suites import forget_changes
 from teleport_bench.execution.work_units import Setup
 from teleport_bench.report.file_names import PAGE, files_of_leaderboard
 from teleport_bench.report.ownership import refuse_foreign
@@ -56,7 +56,7 @@ def rank(options: argparse.Namespace) -> int:
     may_spread = options.is_program and not options.has_executor
     setup = execute.checked_setup(options)
     setup.apply()
-    forget_changes()
+    forget_changed_data()
     tasks = read_tasks(options.tasks)
     has_own_baselines = all(isinstance(task, OwnTask) for task in tasks)
     methods = chosen_methods(options, "rank", may_be_empty=has_own_baselines)

@@ -6,7 +6,6 @@ a record never executes one.
 
 from __future__ import annotations
 
-import hashlib
 import importlib.util
 import sys
 import traceback
@@ -15,10 +14,11 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from importlib.metadata import EntryPoint, entry_points
 from pathlib import Path
+from types import ModuleType
 
+from teleport_bench.core import reads, users_modules
 from teleport_bench.core.errors import UserError, summarise_error
 from teleport_bench.core.files import read_limited
-from teleport_bench.core.imports import versions_of_imports
 
 GROUP = "teleport_bench.plugins"
 """The entry point group for plugins. Its modules are imported at the first look-up of a component.
@@ -38,7 +38,7 @@ class Plugin:
     """A plugin that has been loaded."""
 
     version: str
-    """The SHA-256 of the file, or the version of the installed package."""
+    """The `version_of_text` of the file, or the version of the installed package."""
     components: frozenset[str]
     """The names of the components that it registered."""
 
@@ -60,7 +60,7 @@ def load_file(path: Path, registering: Registering) -> None:
     if path.suffix != ".py":
         raise UserError(f"a plugin must be a Python file (.py), got {str(path)!r}")
     content = read_limited(path, MAX_BYTES, "the plugin", "a Python file")
-    version = hashlib.sha256(content).hexdigest()
+    version = users_modules.version_of_text(content)
     if loaded := LOADED.get(path.name):
         if loaded.version == version:
             return
@@ -69,6 +69,7 @@ def load_file(path: Path, registering: Registering) -> None:
             "start again if you have edited the file"
         )
     load_installed(registering)
+    reads.observe()
     spec = importlib.util.spec_from_file_location(MODULE_PREFIX + path.name, path.absolute())
     assert spec  # it is a Python file
     module = importlib.util.module_from_spec(spec)
@@ -77,6 +78,7 @@ def load_file(path: Path, registering: Registering) -> None:
             source = compile(content, str(path), "exec", dont_inherit=True)
             sys.modules[module.__name__] = module  # dataclasses and type hints look there
             exec(source, module.__dict__)
+            _refuse_modules_of_others(module, path.resolve().parent)
     except (Exception, SystemExit) as error:
         sys.modules.pop(module.__name__, None)
         raise UserError(f"plugin {_describe_failure(path, error)}") from error
@@ -87,7 +89,16 @@ def load_file(path: Path, registering: Registering) -> None:
             '@teleport_bench.ALGORITHMS.register("name") above each component'
         )
     LOADED[path.name] = Plugin(version, frozenset(names))
-    versions_of_imports([module.__name__])  # hashes its modules before anybody can edit them
+
+
+def _refuse_modules_of_others(plugin: ModuleType, folder: Path) -> None:
+    """Raise ImportError if a plugin has got another folder's module in place of its own."""
+    for name, module in users_modules.with_imports([plugin.__name__]).items():
+        beside = folder / f"{name}.py"
+        if beside.is_file() and not beside.samefile(str(module.__file__)):
+            raise ImportError(
+                f"the module {name} is already imported from {module.__file__}: rename {beside}"
+            )
 
 
 @contextmanager

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from teleport_bench import native
+from teleport_bench.core.versions import FILE, NEIGHBOUR
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.problems.base import checked_description
 from teleport_bench.record.checkpoint import Checkpoint
@@ -57,6 +58,9 @@ def fingerprint_of(fleet: Fleet) -> Fingerprint:
     making = _making_of(fleet)
     own = making["code"]
     run = {describe_module(name): version for name, version in own["modules"].items()}
+    # Variables may be meant to differ, such as one with the rank.
+    for parts in own["parts"].values():
+        run |= {f"the {name}": parts[name] for name in parts if name.startswith((FILE, NEIGHBOUR))}
     run |= {
         "the code of teleport-bench": code()["sources"],
         "the data": making["data"],
@@ -79,6 +83,7 @@ def _making_of(fleet: Fleet) -> dict[str, Any]:
         "code": {
             "plugins": {k: v for each in codes for k, v in each.get("plugins", {}).items()},
             "modules": {k: v for each in codes for k, v in each.get("modules", {}).items()},
+            "parts": {k: v for each in codes for k, v in each.get("parts", {}).items()},
             "own": sorted({name for each in codes for name in each.get("own", ())}),
         },
         # the checksums alone, since the same data may have been read from another place

@@ -17,7 +17,7 @@ from teleport_bench.analysis.tune import tuned_runs, tuning_runs
 from teleport_bench.core.errors import UserError, counted, first_few
 from teleport_bench.execution.set_aside import set_aside
 from teleport_bench.record import Records, Store
-from teleport_bench.record.validity import Kind, Reason
+from teleport_bench.record.validity import Kind, Reason, name_causes
 from teleport_bench.suite.suite import Suite
 
 
@@ -42,10 +42,9 @@ class Review:
     @property
     def summary(self) -> str:
         """Say how many runs are replaced, and why."""
-        causes = {reason.cause for reasons in self.replaced.values() for reason in reasons}
         verb = "is" if len(self.replaced) == 1 else "are"
         n_runs = counted(len(self.replaced), "stored run")
-        return f"{n_runs} {verb} outdated by {' and '.join(sorted(causes))}"
+        return f"{n_runs} {verb} outdated by {name_causes(self.replaced.values(), 'and')}"
 
 
 def review(

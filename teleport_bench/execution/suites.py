@@ -23,7 +23,7 @@ from teleport_bench.analysis.tune import (
 from teleport_bench.core.data_folders import beside_suite, suite_folder
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.core.global_settings import default_settings
-from teleport_bench.core.registry import refresh_versions, replaced
+from teleport_bench.core.registry import holding_versions, replaced
 from teleport_bench.core.waiting import with_progress
 from teleport_bench.data.watched import forget_changed_data
 from teleport_bench.execution.device import pick_engine
@@ -68,6 +68,7 @@ def _beside_its_suite[**P, T](
 
 @default_settings()
 @_beside_its_suite
+@holding_versions()
 def run_suite(
     suite: Suite,
     store: Store,
@@ -105,7 +106,7 @@ def run_suite(
         UserError: If a run is invalid, if the results folder cannot be used, or if an upgrade has
             outdated runs that are neither to be updated nor accepted.
     """
-    forget_changes()
+    forget_changed_data()
     setup = _prepare_setup(suite, meter, setup, compile)
     store.prepare()
     records = store.pack()
@@ -152,6 +153,7 @@ def run_suite(
 
 @default_settings()
 @_beside_its_suite
+@holding_versions()
 def run_shard(
     suite: Suite,
     store: Store,
@@ -277,12 +279,6 @@ def _borrow_records(
         store.write(records)
         for text in store.faults.unreported(lost=False):
             note(text)
-
-
-def forget_changes() -> None:
-    """Drop what this process has cached of data files and of scripts that have changed since."""
-    refresh_versions()
-    forget_changed_data()
 
 
 def check_runs(suite: Suite) -> None:

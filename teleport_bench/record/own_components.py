@@ -9,9 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from teleport_bench.core import plugins, registry
-from teleport_bench.core.digests import digest_of
-from teleport_bench.core.imports import imports_inside, versions_of_imports
+from teleport_bench.core import plugins, registry, users_modules
+from teleport_bench.core.versions import version_of
 from teleport_bench.problems.losses import BUILT_IN_MEASURES, MEASURES
 from teleport_bench.record.schema import Code, Record
 
@@ -34,16 +33,9 @@ def own_components(settings: Mapping[str, Any]) -> list[str]:
 
 
 def own_modules(settings: Mapping[str, Any]) -> dict[str, str]:
-    """Hash the user's modules that define the components of a run, and those that they import."""
-    roots: list[str] = []
-    of_script = {}
-    for description, component in users_components(settings):
-        module = getattr(component, "__module__", "__main__")
-        roots += [module, *imports_inside(component)]
-        # `used_versions` has the other components of a script.
-        if module == "__main__" and description.startswith("metric "):
-            of_script[description] = digest_of(component) or ""
-    if not roots:
+    """Return the version of each module that defines a run's components, or that they import."""
+    components = [component for _, component in users_components(settings)]
+    if not components:
         return {}
     # A plugin may configure a component that another module defines. It may also just collect
     # several methods, which have nothing to do with each other.
@@ -54,9 +46,22 @@ def own_modules(settings: Mapping[str, Any]) -> dict[str, str]:
         for kind in registry.KINDS
         for entry in kind.entries().values()
     }
-    modules = [plugins.MODULE_PREFIX + name for name in files]
-    of_plugins = versions_of_imports(modules, skipped=defining.difference(modules))
-    return of_plugins | versions_of_imports(roots) | of_script
+    of_plugins = [plugins.MODULE_PREFIX + name for name in files]
+    modules = users_modules.with_imports(of_plugins, skipped=defining.difference(of_plugins))
+    for component in components:
+        modules |= version_of(component).modules()
+    return {name: users_modules.loaded(modules[name]).version for name in sorted(modules)}
+
+
+def own_parts(settings: Mapping[str, Any]) -> dict[str, dict[str, str]]:
+    """Return the versions of the functions, variables and files of each user's component."""
+    parts = {}
+    for description, component in users_components(settings):
+        version = version_of(component)
+        # Data count by their samples, wherever those come from.
+        is_data = description.startswith(registry.DATA.kind)
+        parts[description] = version.code() if is_data else version.parts()
+    return parts
 
 
 def own_code(settings: Mapping[str, Any]) -> Code:
@@ -66,8 +71,10 @@ def own_code(settings: Mapping[str, Any]) -> Code:
         code["plugins"] = versions
     if (own := own_components(settings)) or versions:
         code["own"] = own
-    if own and (modules := own_modules(settings)):
-        code["modules"] = modules
+    if own:
+        code["parts"] = own_parts(settings)
+        if modules := own_modules(settings):
+            code["modules"] = modules
     return code
 
 

@@ -18,7 +18,7 @@ import torch
 
 import teleport_kernels
 from teleport_bench import native
-from teleport_bench.core.digests import is_own
+from teleport_bench.core.digests import OURS, is_own
 from teleport_bench.core.version import installed_version
 from teleport_bench.record.corrections import LATEST
 
@@ -28,8 +28,6 @@ CHANGES = ("--porcelain", "--untracked-files=all", "--", "teleport_bench", "kern
 """The arguments of `git status` that list uncommitted changes of the code."""
 
 SOURCES = (".py", ".cpp", ".hpp")  # suffixes of the files in these packages that are code
-
-OURS = ("teleport_bench", "teleport_kernels")
 
 PACKAGES = (  # packages whose versions are in records
     *("torch", "numpy", "triton", "scikit-learn", "mlxtend"),

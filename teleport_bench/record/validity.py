@@ -8,15 +8,20 @@ from __future__ import annotations
 import enum
 import re
 import sys
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
+from teleport_bench.core.digests import digest_of
 from teleport_bench.core.errors import counted
+from teleport_bench.core.reachable import FRAGILE
 from teleport_bench.core.registry import used_versions
+from teleport_bench.core.users_modules import present_form, version_of_module
+from teleport_bench.core.version import installed_version
+from teleport_bench.core.versions import version_of
 from teleport_bench.record.checkpoint import EVERY
 from teleport_bench.record.corrections import faults_of
-from teleport_bench.record.own_components import describe_module, namesakes_in, own_modules
-from teleport_bench.record.schema import Made, RealNetwork, Record
+from teleport_bench.record.own_components import describe_module, namesakes_in, users_components
+from teleport_bench.record.schema import Code, Made, RealNetwork, Record
 from teleport_bench.spec.run import RunSpec
 
 CHECKSUMS = ("sha256", "clients_sha256")
@@ -25,6 +30,7 @@ CHECKSUMS = ("sha256", "clients_sha256")
 TIMED_ALONE_SINCE = 7
 """The number of corrections since which an item with measured times makes its runs go alone."""
 
+MAX_CAUSES = 3  # in one sentence; an edit of a file may change all of its variables
 NO_WEIGHTS = "none"  # the version of the weights of a model that is known to load none
 HASH = re.compile("[0-9a-f]{64}")  # the version of a file; an installed package has a number
 
@@ -65,6 +71,15 @@ class Reason(NamedTuple):
     def of_correction(cls, fault: str) -> Reason:
         """Return the reason for what earlier code of this package did wrong."""
         return cls(Kind.UPGRADE, fault, "a later correction", f"by earlier rules, by which {fault}")
+
+
+def name_causes(reasons: Iterable[Iterable[Reason]], conjunction: str) -> str:
+    """Join the first causes against some runs, to follow the word "by". Edits of files lead."""
+    causes = {reason.cause for of_run in reasons for reason in of_run}
+    ordered = sorted(causes, key=lambda cause: (not cause.startswith("an edit"), cause))
+    if len(ordered) > MAX_CAUSES + 1:
+        ordered[MAX_CAUSES:] = [f"{len(ordered) - MAX_CAUSES} more changes"]
+    return f" {conjunction} ".join(ordered)
 
 
 class Inputs(NamedTuple):
@@ -125,7 +140,7 @@ class Question(NamedTuple):
     accepted: Collection[str] = ()
     """The `Reason.change`s of which the user has said that they do not matter."""
     modules: Mapping[str, str] | None = None
-    """The versions of its code, if they are found otherwise than by `own_modules`."""
+    """The versions of its code, if they are not to be looked up by their names."""
     is_timed: bool = False
     """Whether its measured time is asked for."""
 
@@ -150,7 +165,8 @@ def reasons_against(record: Record, question: Question) -> list[Reason]:
             Reason(Kind.NAMESAKE, text, cause, f"with {cause}: {text}") for text in namesakes
         ]
     else:
-        reasons += _changes_of_code(record, question.modules)
+        made = record.made
+        reasons += changes_of_code(made.code, made.environment, record.spec, question.modules)
     reasons += changes_of_inputs(Inputs.of(record), question.inputs).values()
     if question.execution and not question.execution.admits(then := Execution.of(record)):
         how_made = f"{then}, not {question.execution}"
@@ -220,37 +236,98 @@ def version_of_data(description: Mapping[str, Any]) -> str:
     return " ".join(str(data[key]) for key in CHECKSUMS if key in data)
 
 
-def _changes_of_code(record: Record, modules: Mapping[str, str] | None) -> Iterator[Reason]:
-    """Compare the plugins of a run, and the user's modules that they import, with today's."""
-    code = record.made.code
+def changes_of_code(
+    code: Code,
+    environment: Mapping[str, Any],
+    settings: Any,
+    modules: Mapping[str, str] | None = None,
+) -> list[Reason]:
+    """Compare the user's code that made something with the code that this process has loaded.
+
+    Args:
+        code: What `own_code` said of it then.
+        environment: Its "python" and its "packages", as far as they are known.
+        settings: The settings that name the components.
+        modules: Today's versions of its modules, if they are not to be looked up by their names.
+
+    Returns:
+        A reason for each part that has changed. What either side lacks is unknown, and no reason.
+    """
     # An empty "own" means that a string in the settings only happens to be a plugin's name.
-    if code.get("own") == []:
-        return
-    if then := code.get("plugins"):
-        now = used_versions(record.spec)
-        gone = " ".join(sorted(then[name] for name in then.keys() - now.keys()))
-        for name, version in now.items():
+    if code.get("own") == [] or not (code.get("plugins") or code.get("modules") or code.get("own")):
+        return []
+    upgrade = _upgrade_since(code, environment)
+    components = dict(users_components(settings))
+    reasons = []
+    for name, then in code.get("modules", {}).items():
+        if modules is not None:
+            now = modules.get(name)
+        elif name in components:  # a script's metric, of an earlier release
+            now = digest_of(components[name])
+        else:
+            now = version_of_module(name)
+        reasons += _change_of_code(describe_module(name), then, now, upgrade)
+    for description, parts in code.get("parts", {}).items():
+        if description in components:
+            for name, now in version_of(components[description]).present(parts).items():
+                reasons += _change_of_part(name, parts[name], now, upgrade)
+    if plugins := code.get("plugins"):
+        present = used_versions(settings)
+        gone = " ".join(sorted(plugins[name] for name in plugins.keys() - present.keys()))
+        for name, now in present.items():
+            if name in components and "parts" not in code:  # a script's, of an earlier release
+                now = digest_of(components[name]) or ""
+            is_explained = name in components and name in plugins and reasons
             # a file that was only renamed has the same version
-            if version not in then.values() and (earlier := then.get(name, gone)):
-                yield _change_of_code(record, name, earlier, version)
-    if then := code.get("modules"):
-        for name, version in (modules or own_modules(record.spec)).items():
-            if then.get(name, version) != version:
-                yield _change_of_code(record, describe_module(name), then[name], version)
+            if not is_explained and now not in map(present_form, plugins.values()):
+                reasons += _change_of_code(name, plugins.get(name, gone), now, upgrade)
+    # Nobody need be asked about a run that an edit has outdated anyway.
+    return [reason for reason in reasons if reason.kind is Kind.EDIT] or reasons
 
 
-def _change_of_code(record: Record, name: str, then: str, now: str) -> Reason:
-    """Return the reason for another version of a plugin, a module or a script's component."""
-    python = str(record.made.environment.get("python", ""))
-    is_same_python = not python or python.startswith("{}.{}.".format(*sys.version_info))
+def _upgrade_since(code: Code, environment: Mapping[str, Any]) -> str | None:
+    """Name a program whose objects may have had other digests in another version: "Python 3.11"."""
+    python = str(environment.get("python", ""))
+    if python and not python.startswith("{}.{}.".format(*sys.version_info)):
+        return f"Python {python}"
+    if "parts" not in code:
+        return None
+    packages = {**environment.get("packages", {}), "teleport-bench": code.get("version")}
+    others = (f"{name} {v}" for name, v in packages.items() if v and v != installed_version(name))
+    return next(others, None)
+
+
+def _change_of_code(name: str, then: str, now: str | None, upgrade: str | None) -> list[Reason]:
+    """Return the reason if a plugin, a module or a script's component has another version."""
+    if not (then and now) or present_form(then) == now:
+        return []
     how_made, change = f"with another version of {name}", _change(name, then, now)
     if not HASH.fullmatch(now):
         text = f"another version of {name} is installed"
-        return Reason(Kind.UPGRADE, text, f"an upgrade of {name}", how_made, change)
-    if name.endswith("'") and not is_same_python:  # a script's component is hashed as bytecode
-        text = f"the {name} cannot be compared with that of Python {python}"
-        return Reason(Kind.UPGRADE, text, "an upgrade of Python", f"with Python {python}", change)
-    return Reason(Kind.EDIT, f"{name} has been edited", f"an edit of {name}", how_made, change)
+        return [Reason(Kind.UPGRADE, text, f"an upgrade of {name}", how_made, change)]
+    if name.endswith("'") and upgrade and upgrade.startswith("Python"):  # it may have bytecode
+        return [_incomparable(name, upgrade, change)]
+    return [Reason(Kind.EDIT, f"{name} has been edited", f"an edit of {name}", how_made, change)]
+
+
+def _change_of_part(name: str, then: str, now: str, upgrade: str | None) -> list[Reason]:
+    """Return the reason if a function, a variable or a file of a component has another version."""
+    if then == now:
+        return []
+    name = name.removeprefix("neighbouring ")
+    change = _change(name, then, now)
+    if upgrade and then.startswith(FRAGILE) and now.startswith(FRAGILE):
+        return [_incomparable(name, upgrade, change)]
+    texts = f"the {name} has changed", f"a change of the {name}", f"before the {name} changed"
+    return [Reason(Kind.EDIT, *texts, change)]
+
+
+def _incomparable(name: str, upgrade: str, change: str) -> Reason:
+    text = f"the {name} cannot be compared with that of {upgrade}"
+    cause = f"an upgrade of {upgrade.partition(' ')[0]}"
+    return Reason(
+        Kind.UPGRADE, text, cause, f"with {upgrade}, whose {name} cannot be compared", change
+    )
 
 
 def _change(name: str, *versions: str) -> str:

@@ -18,7 +18,7 @@ import teleport_bench as tb
 from teleport_bench import native
 from teleport_bench.cli import INTERRUPTED
 from teleport_bench.core import plugins
-from teleport_bench.execution.suites import forget_changes
+from teleport_bench.data.watched import forget_changed_data
 from teleport_bench.record import Store
 from teleport_bench.spec import schedules
 
@@ -182,7 +182,7 @@ def test_runs_without_their_data_are_not_called_checked(texts, write, run, tmp_p
     suite = write(text.replace("[grid]", f'[grid]\n"problem.data" = ["digits", {own}]'))
     assert run(suite, "--data", tmp_path).code == 0
     path.unlink()
-    forget_changes()
+    forget_changed_data()
     done = run(suite, "--data", tmp_path, *AMPLE)
     assert done.code == 0, done.err
     assert "Compared 6 of 12 reported runs" in done.out
