@@ -4,7 +4,7 @@ Two of the nodes are active in each round, and hand their models to the nodes of
 the script is restarted after a node was lost, it resumes from the last round that all nodes have
 saved.
 
-    torchrun --nproc-per-node=4 --max-restarts=3 examples/real_nodes.py
+    teleport-bench spawn --processes 4 --max-restarts 3 examples/real_nodes.py
 """
 
 from __future__ import annotations

@@ -6,7 +6,6 @@ import re
 import shlex
 import shutil
 import subprocess
-import sys
 import tomllib
 from collections.abc import Callable
 from pathlib import Path
@@ -40,9 +39,6 @@ def follow(tmp_path, monkeypatch, bench):
             outcome = bench(*words)
             assert outcome.code == 0, (line, outcome.err)
             outputs.append(outcome.out)
-        elif "--standalone" in words:
-            command = [sys.executable, "-m", "torch.distributed.run", *words]
-            subprocess.run(command, check=True, timeout=300)
         else:  # these need several machines
             assert program == "export" or "--nnodes=2" in words, line
 

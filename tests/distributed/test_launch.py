@@ -90,14 +90,12 @@ def test_all_algorithms_have_the_same_records_over_sockets_as_simulated(
 
 @pytest.mark.slow
 @needs_linux
-def test_torchrun_restarts_the_example_after_a_node_is_killed(tmp_path: Path) -> None:
-    command = [
-        "-m",
-        "torch.distributed.run",
-        "--standalone",
-        "--nproc-per-node=4",
-        "--max-restarts=1",
-    ]
+@pytest.mark.parametrize(
+    "starter",
+    ["teleport_bench spawn --processes=4", "torch.distributed.run --standalone --nproc-per-node=4"],
+)
+def test_the_example_is_restarted_after_a_node_is_killed(tmp_path: Path, starter: str) -> None:
+    command = ["-m", *starter.split(), "--max-restarts=1"]
     example = PAGE.parents[2] / "examples" / "real_nodes.py"
     run = subprocess.Popen(
         [sys.executable, *command, example], cwd=tmp_path, stdout=subprocess.PIPE, text=True

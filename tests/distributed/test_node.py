@@ -99,7 +99,7 @@ def test_mistakes_are_explained(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(UserError, match="float32 on the CPU, got"):
         tb.Node(line().half(), wire=wire, lr=0.1)
     monkeypatch.delenv("RANK", raising=False)
-    with pytest.raises(UserError, match="start the script with torchrun"):
+    with pytest.raises(UserError, match="start the script with `teleport-bench spawn"):
         tb.Node(module, lr=0.1)
 
 
