@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from teleport_bench.analysis.outdated import with_current_lengths
 from teleport_bench.analysis.tune import tuned_runs
 from teleport_bench.benchmark.contests import (
     Outcome,
@@ -30,7 +31,7 @@ from teleport_bench.execution.kept import MODELS_FOLDER, count_unkept
 from teleport_bench.execution.progress import Meter
 from teleport_bench.execution.suites import run_suite as execute
 from teleport_bench.execution.work_units import Setup
-from teleport_bench.record import Store
+from teleport_bench.record import Records, Store
 from teleport_bench.record.schema import Keep, check_keep
 from teleport_bench.report import folders
 from teleport_bench.report.file_names import files_of_results
@@ -113,6 +114,8 @@ def run_suite(
         file = None if is_built_in(name) else Path(name)
     else:
         check_tables(suite)
+        if not accept_outdated:
+            suite = with_current_lengths(suite, Records())
     suite = folders.with_stored_ids(suite.renewed(), Path(out) / suite.name)
     folder, folder_note = place_of(suite, Path(out) / suite.name)
     refuse_foreign(folder, Report.SUITE, files_of_results(suite))

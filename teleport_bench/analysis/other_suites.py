@@ -7,6 +7,7 @@ from pathlib import Path
 
 from teleport_bench.record import Records, Store
 from teleport_bench.record.store import SUITE_FILE
+from teleport_bench.record.validity import CHECKSUMS, Inputs, changes_of_inputs
 from teleport_bench.suite.keys import Scale
 from teleport_bench.suite.published import shipped_results
 from teleport_bench.suite.sources import suite_name
@@ -46,6 +47,31 @@ def published_to_borrow(suite: Suite, folder: Path) -> Path | None:
 
 def records_to_borrow(suite: Suite, folder: Path) -> Records:
     """Read the records that `runs_from` names: in the same output folder, or else published."""
+    return _store_to_borrow(suite, folder).read()
+
+
+def _store_to_borrow(suite: Suite, folder: Path) -> Store:
     assert suite.spec.runs_from
     name = suite_name(suite.spec.runs_from, "small" if suite.scale_note else "full")
-    return Store(published_to_borrow(suite, folder) or output_folder(suite, folder) / name).read()
+    return Store(published_to_borrow(suite, folder) or output_folder(suite, folder) / name)
+
+
+def note_changes_of_source(suite: Suite, folder: Path, records: Records) -> None:
+    """Note in borrowed records what the runs of their source have found out about the data."""
+    with_inputs = records.with_any_key(*CHECKSUMS, "weights")
+    if not with_inputs or published_to_borrow(suite, folder):
+        return
+    store = _store_to_borrow(suite, folder)
+    source = store.read()
+    records.accepted |= source.accepted
+    asides = [aside.read() for aside in store.set_aside()]
+    for run_id in filter(source.__contains__, with_inputs):
+        ours, theirs = records[run_id], source[run_id]
+        then, now = Inputs.of(ours), Inputs.of(theirs)
+        if ours.made == theirs.made and run_id in source.changed_data:
+            records.changed_data[run_id] = source.changed_data[run_id]
+        # This suite may also have trained the run itself, on data that the source has yet to see.
+        elif theirs.made.date >= ours.made.date or any(each.get(run_id) == ours for each in asides):
+            for version, reason in changes_of_inputs(then, now).items():
+                if reason.change not in records.accepted:
+                    records.changed_data[run_id] = version

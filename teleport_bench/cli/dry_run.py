@@ -58,13 +58,17 @@ def plan(options: argparse.Namespace, setup: Setup, suite: Suite, folder: Path) 
     compiled = options.compile != "off"
     records = Records() if options.rerun else folders.load_records(suite, Store(folder))
     report.warn_of_faults(records)
-    decided = review(suite, records, update=options.update, accept_outdated=setup.accept_outdated)
+    choice = {"update": options.update, "accept_outdated": setup.accept_outdated}
+    decided = review(suite, Store(folder), records, **choice)
     if decided.outdated and decided.must_ask:
         command = run_command(options, options.suite, options.scale, suite.overrides)
         report.warn_of_outdated(decided.outdated, command)
     if decided.replaced:
-        print(f"{decided.summary}, and would be set aside and made again.")
+        print(f"{decided.summary}, and would be set aside{decided.fate}.")
         records = records.without(decided.replaced)
+    for aside, returning in () if options.rerun else decided.returning.items():
+        print(f"{counted(len(returning), 'run')} would be taken back from {aside}.")
+        records.take(returning)
     phases = {"tuning": tuning_runs(suite, records)}
     chosen = choose(suite, records)
     untuned = [run for run in suite.planned() if run.tuned and run.search_key not in chosen]

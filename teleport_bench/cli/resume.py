@@ -7,12 +7,12 @@ import dataclasses
 import os
 from pathlib import Path
 
+from teleport_bench.analysis.outdated import with_current_lengths
 from teleport_bench.core.errors import UserError
+from teleport_bench.core.paths import without_home
 from teleport_bench.record.store import SUITE_FILE
-from teleport_bench.suite.plan import SuitePlan
 from teleport_bench.suite.sources import is_built_in
-from teleport_bench.suite.suite import Suite, plan_suite
-from teleport_bench.suite.toml import SourceMap
+from teleport_bench.suite.suite import Suite, plan_anew
 
 
 def stored_folder(options: argparse.Namespace) -> Path | None:
@@ -30,9 +30,9 @@ def stored_suite(folder: Path, options: argparse.Namespace) -> Suite:
     """Load a folder's suite. To repeat runs, plan it by today's rules, but with its defaults."""
     from teleport_bench.report.folders import open_report
 
-    suite, _ = open_report(folder)
+    suite, records = open_report(folder)
     # The commands that messages suggest repeat the overrides, which the stored suite has.
-    if others := [text for text in options.overrides if text not in suite.overrides]:
+    if others := [text for text in options.overrides if without_home(text) not in suite.overrides]:
         raise UserError(
             f"{folder} is a folder of results, whose suite cannot be changed by --set {others[0]}: "
             "remove that, or run the suite's file"
@@ -40,7 +40,5 @@ def stored_suite(folder: Path, options: argparse.Namespace) -> Suite:
     if options.update or options.rerun:
         then = suite.plan.rules
         rules = dataclasses.replace(then.of_new_suite(suite.name), defaults=then.defaults)
-        where = SourceMap(suite.name, "", stored=True)
-        anew = plan_suite(suite.name, suite.source, where, SuitePlan.empty(rules, None, None))
-        return dataclasses.replace(suite, spec=anew.spec, plan=anew.plan)
-    return suite
+        return plan_anew(suite, rules)
+    return suite if options.accept_outdated else with_current_lengths(suite, records)

@@ -10,7 +10,8 @@ from typing import Any
 from teleport_bench.conditions.latencies import read_matrix
 from teleport_bench.conditions.machine_files import read_machines
 from teleport_bench.conditions.node_values import NODE_SETTINGS
-from teleport_bench.core.errors import UserError, without_home
+from teleport_bench.core.errors import UserError
+from teleport_bench.core.paths import without_home
 from teleport_bench.core.registry import TOPOLOGIES
 from teleport_bench.core.strict_model import StrictModel
 from teleport_bench.topologies.graph import has_names, read_graph

@@ -22,16 +22,26 @@ def suite_folder() -> Path:
     return Path(os.environ.get(SUITE_VARIABLE, "")).absolute()
 
 
-@contextlib.contextmanager
-def beside_suite(folder: Path | None) -> Iterator[None]:
+def beside_suite(folder: Path | None) -> contextlib.AbstractContextManager[None]:
     """Let relative paths of data begin in this folder within the block; None changes nothing."""
-    before = os.environ.get(SUITE_VARIABLE)
+    return _naming(SUITE_VARIABLE, folder)
+
+
+def with_copies_in(folder: Path | None) -> contextlib.AbstractContextManager[None]:
+    """Look for data in a folder within the block, as after `--data`, if that folder exists."""
+    exists = folder and os.path.isdir(folder)  # noqa: PTH112 - pathlib raises for a name too long
+    return _naming(DATA_VARIABLE, folder if exists else None)
+
+
+@contextlib.contextmanager
+def _naming(variable: str, folder: Path | None) -> Iterator[None]:
+    before = os.environ.get(variable)
     if folder is not None:
-        os.environ[SUITE_VARIABLE] = str(folder.absolute())
+        os.environ[variable] = str(folder.absolute())
     try:
         yield
     finally:
         if before is None:
-            os.environ.pop(SUITE_VARIABLE, None)
+            os.environ.pop(variable, None)
         else:
-            os.environ[SUITE_VARIABLE] = before
+            os.environ[variable] = before

@@ -1,7 +1,14 @@
 """Writes paths so that results, which people share, do not name a user's home folder."""
 
 import contextlib
+import functools
+import os
+import re
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
+
+USUAL_HOMES = (r"/(?:home|Users)/[\w.@-]+", r"\w:\\+Users\\+[\w.@-]+")
 
 
 def portable(path: Path) -> str:
@@ -17,3 +24,56 @@ def portable(path: Path) -> str:
             if start.name:  # all paths lie in the root
                 return (name / path.relative_to(start)).as_posix()
     return path.as_posix()
+
+
+def without_home(text: str) -> str:
+    """Write the user's home folder as `~` in a text, and also that of another machine.
+
+    A colleague's home folder on this machine stays, since `~` would lead elsewhere.
+    """
+    if "/" not in text and "\\" not in text:
+        return text
+    own = _spellings(Path.home())
+
+    def replacement(match: re.Match[str]) -> str:
+        return "~" if match[0] in own or not os.path.isdir(match[0]) else match[0]  # noqa: PTH112
+
+    homes = "|".join([*map(re.escape, own), *USUAL_HOMES])
+    return re.sub(rf"(?<![\w.~-])(?:{homes})(?![\w-]|\.\w)", replacement, text)
+
+
+def may_have_home(content: bytes) -> bool:
+    """Tell quickly whether `without_home` may change some JSON."""
+    starts = ("/home/", "/Users/", "Users\\", *_spellings(Path.home()))
+    return any(start.encode(errors="replace") in content for start in starts)
+
+
+def without_homes(value: Any) -> Any:
+    """Apply `without_home` to all strings in nested dicts and lists."""
+    return _map_strings(without_home, value)
+
+
+def with_homes(value: Any) -> Any:
+    """Expand a `~` at the start of the paths in nested dicts and lists."""
+
+    def expand(text: str) -> str:
+        return f"{Path.home()}{text[1:]}" if text.startswith(("~/", "~\\")) else text
+
+    return _map_strings(expand, value)
+
+
+def _map_strings(function: Callable[[str], str], value: Any) -> Any:
+    """Copy nested dicts and lists with other strings. Objects of other types stay as they are."""
+    if type(value) is str:
+        return function(value)
+    if type(value) is dict:
+        return {key: _map_strings(function, item) for key, item in value.items()}
+    return [_map_strings(function, item) for item in value] if type(value) is list else value
+
+
+@functools.cache
+def _spellings(home: Path) -> list[str]:
+    """Return how paths, JSON and error messages may write a home folder, the longest first."""
+    folders = [folder for folder in (home, home.resolve()) if folder.name]
+    texts = {text for f in folders for text in (str(f), f.as_posix(), repr(str(f))[1:-1])}
+    return sorted(texts, key=len, reverse=True)

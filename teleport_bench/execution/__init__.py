@@ -5,6 +5,6 @@
 - work_units.py, shards.py, executors/: dividing a suite among processes
 - device.py, memory.py, duration.py, preflight.py: what is decided before training
 - progress.py, status.py, callbacks.py, loggers.py: following the runs
-- review.py, set_aside.py, fingerprints.py: what happens to outdated records and checkpoints
+- review.py, set_aside.py, exchange.py, fingerprints.py: outdated records and checkpoints
 - kept.py: trained models
 """

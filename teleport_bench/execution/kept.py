@@ -9,7 +9,7 @@ import os
 import shutil
 import tempfile
 from collections import OrderedDict
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -124,12 +124,13 @@ def count_unkept(records: Iterable[Record], folder: Path, keep: Keep) -> int:
     return sum((f"{run}-0" if keep == "rows" else run) not in present for run in finished)
 
 
-def copy_models(source: Path, target: Path) -> None:
+def copy_models(source: Path, target: Path, skipped: Collection[str] = ()) -> None:
     """Copy the models of a report that another report of the same suite lacks.
 
     Args:
         source: The folder of the report that has them.
         target: The folder of the other report.
+        skipped: The ids of runs whose models are not copied.
 
     Raises:
         UserError: If a folder of models is a link, or if the target cannot be written.
@@ -141,6 +142,8 @@ def copy_models(source: Path, target: Path) -> None:
             relative = path.relative_to(source)
             is_unfinished = any(part.startswith(".") for part in relative.parts)
             refuse_link(path)
+            if relative.parts[1].removesuffix(".pt").partition("-")[0] in skipped:
+                continue
             if path.is_file() and not is_unfinished and not (target / relative).exists():
                 with path.open("rb") as original, replacing(target / relative) as file:
                     shutil.copyfileobj(original, file)

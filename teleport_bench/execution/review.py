@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from teleport_bench.analysis.outdated import (
@@ -15,6 +16,7 @@ from teleport_bench.analysis.outdated import (
 )
 from teleport_bench.analysis.tune import tuned_runs, tuning_runs
 from teleport_bench.core.errors import UserError, counted, first_few
+from teleport_bench.execution.exchange import returning_runs, take_back
 from teleport_bench.execution.set_aside import set_aside
 from teleport_bench.record import Records, Store
 from teleport_bench.record.validity import Kind, Reason, name_causes
@@ -29,6 +31,10 @@ class Review:
     """The runs of the suite that are outdated."""
     replaced: Mapping[str, list[Reason]] = field(default_factory=dict)
     """The reasons against each record that is to be set aside, by its stored id."""
+    spared: frozenset[str] = frozenset()
+    """The stored ids of outdated records that stay, unless a search comes to ask for their runs."""
+    returning: Mapping[Path, Records] = field(default_factory=dict)
+    """The runs that are current again, by the folder into which they were set aside."""
     accepted: frozenset[str] = frozenset()
     """The changes that the user has just accepted."""
     must_ask: bool = False
@@ -37,7 +43,12 @@ class Review:
     @property
     def changes_folder(self) -> bool:
         """Whether there is anything to write."""
-        return bool(self.replaced or self.accepted)
+        return bool(self.replaced or self.returning or self.accepted)
+
+    @property
+    def fate(self) -> str:
+        """End a sentence on the runs that are set aside."""
+        return "" if self.returning else ", and made again"
 
     @property
     def summary(self) -> str:
@@ -49,20 +60,24 @@ class Review:
 
 def review(
     suite: Suite,
+    store: Store,
     records: Records,
     *,
     update: bool = False,
     accept_outdated: bool = False,
     execution_of: ExecutionOf | None = None,
+    may_spare: bool = True,
 ) -> Review:
     """Judge the stored runs of a suite. This reads its data, and writes nothing.
 
     Args:
         suite: The suite.
-        records: All records of its folder, in which changes of the data are noted.
+        store: Its results folder.
+        records: All records there, in which changes of the data are noted.
         update: Whether to also replace the runs that the user has not outdated.
         accept_outdated: Whether to keep the runs that an edit or an upgrade has outdated.
         execution_of: Says how each reported run is to be executed, if that matters.
+        may_spare: Whether the caller can set runs aside later, which shards cannot.
 
     Raises:
         UserError: If both `update` and `accept_outdated` are given.
@@ -74,19 +89,25 @@ def review(
     note_changed_data(suite, records)
     outdated = outdated_runs(suite, records, execution_of)
     candidates = _candidates(suite, records, outdated)
-    if update:
-        return Review(outdated, candidates)
     asking = [Kind.NAMESAKE] if accept_outdated else [Kind.NAMESAKE, Kind.UPGRADE]
-    if outdated and outdated.of_kind(*asking):
+    if outdated and outdated.of_kind(*asking) and not update:
         return Review(outdated, must_ask=True)
     repeated = [Kind.EXECUTION] if accept_outdated else [Kind.EXECUTION, Kind.EDIT]
-    replaced = {
+    invalid = {
         key: reasons
         for key, reasons in candidates.items()
-        if any(reason.kind in repeated for reason in reasons)
+        if update or any(reason.kind in repeated for reason in reasons)
     }
+    # The others may belong to another report, such as that of a run with --set.
+    used = _used_ids(suite, records)
+    replaced = {key: invalid[key] for key in invalid if key in used or not may_spare}
+    current = records.without(invalid) if invalid else records
+    returning = returning_runs(suite, store, current, execution_of)
+    replaced |= {key: invalid[key] for each in returning.values() for key in each if key in invalid}
     changes = {r.change for reasons in candidates.values() for r in reasons if r.change}
-    return Review(outdated, replaced, frozenset(changes if accept_outdated else ()))
+    spared = frozenset(invalid.keys() - replaced.keys())
+    accepted = frozenset(changes if accept_outdated else ())
+    return Review(outdated, replaced, spared, returning, accepted)
 
 
 def carry_out(decided: Review, store: Store, records: Records, note: Callable[[str], None]) -> None:
@@ -107,7 +128,10 @@ def carry_out(decided: Review, store: Store, records: Records, note: Callable[[s
         note(f"accepted {counted(len(decided.accepted), 'change')}: the stored runs stay valid")
     if decided.replaced:
         target = set_aside(store, records, decided.replaced.keys())
-        note(f"{decided.summary}: set aside in {target}, and made again")
+        note(f"{decided.summary}: set aside in {target}{decided.fate}")
+    for folder, returning in decided.returning.items():
+        take_back(store, records, folder, returning)
+        note(f"took back {counted(len(returning), 'run')} from {folder}, which are current again")
     store.keep_changes(records)
 
 
@@ -140,7 +164,7 @@ def _candidates(
     )
     if not (outdated or is_searching):
         return {}
-    used = {records.stored_id(run.id) for run in (*trials, *tuned_runs(suite, records))}
+    used = _used_ids(suite, records)
     # A search may choose any settings, but leaves the runs of other methods and sizes alone.
     searched = {_method_of(dict(run.spec)) for run in suite.tuning} if is_searching else set()
     candidates = {
@@ -152,6 +176,12 @@ def _candidates(
         for run_id in outdated.of_kind(Kind.EXECUTION, Kind.UPGRADE):
             candidates[records.stored_id(run_id) or run_id] = outdated.faults[run_id]
     return candidates
+
+
+def _used_ids(suite: Suite, records: Records) -> set[str | None]:
+    """Return the stored ids of the runs that a suite asks for, given the trials that it has."""
+    runs = (*tuning_runs(suite, records), *tuned_runs(suite, records))
+    return {records.stored_id(run.id) for run in runs}
 
 
 def _method_of(settings: Mapping[str, Any]) -> tuple[str, int]:

@@ -1,6 +1,7 @@
 """Moves records and kept models out of the way of the runs that replace them, and deletes none.
 
-Each move makes a results folder `set-aside/N`, which no report reads, and which `merge` takes back.
+Each move makes a results folder `set-aside/N`, which no report reads, and from which `run` takes
+back what is current again.
 """
 
 from __future__ import annotations
@@ -58,6 +59,20 @@ def set_models_aside(store: Store, run_ids: Collection[str]) -> Path | None:
         target = _new_folder(store)
         _move_models(store, models, target)
     return target
+
+
+def restore_models(store: Store, aside: Store, run_ids: Collection[str]) -> None:
+    """Give a results folder the models of runs that it has set aside, which also stay there."""
+    models = _models_of(aside, run_ids)
+    frozen = [path for folder in {p.parent for p in models} for path in folder.glob("frozen-*.pt")]
+    with writing(store.folder):
+        for path in (*frozen, *models):
+            target = store.folder / path.relative_to(aside.folder)
+            for each in (path, path.parent, target.parent):
+                refuse_link(each)
+            target.parent.mkdir(parents=True, exist_ok=True)
+            if not target.exists():
+                files.link_or_copy(path, target)
 
 
 def _models_of(store: Store, run_ids: Collection[str]) -> list[Path]:

@@ -6,18 +6,16 @@ import dataclasses
 import functools
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Concatenate
 
 import torch
 
-from teleport_bench.analysis.other_suites import published_to_borrow, records_to_borrow
-from teleport_bench.analysis.outdated import ExecutionOf, note_changed_data, outdated_records
+from teleport_bench.analysis.outdated import ExecutionOf, note_changed_data
 from teleport_bench.analysis.tune import (
     choose,
     remember_choices,
     tuned_runs,
-    tuning_runs,
     tuning_stages,
 )
 from teleport_bench.core.data_folders import beside_suite, suite_folder
@@ -27,6 +25,7 @@ from teleport_bench.core.registry import holding_versions, replaced
 from teleport_bench.core.waiting import with_progress
 from teleport_bench.data.watched import forget_changed_data
 from teleport_bench.execution.device import pick_engine
+from teleport_bench.execution.exchange import borrow
 from teleport_bench.execution.kept import MODELS_FOLDER
 from teleport_bench.execution.progress import Meter
 from teleport_bench.execution.review import ask_user, carry_out, review
@@ -41,6 +40,7 @@ from teleport_bench.execution.work_units import (
     group_into_units,
     units,
 )
+from teleport_bench.record.own_components import code_of_suite
 from teleport_bench.record.provenance import code
 from teleport_bench.record.records import Records
 from teleport_bench.record.schema import Status
@@ -112,16 +112,22 @@ def run_suite(
     records = store.pack()
     if update:
         suite.plan.choices = {}  # today's code decides again
+    _note_planning(suite)
+    spared: frozenset[str] = frozenset()
     if not rerun:
         if suite.spec.runs_from:
-            _borrow_records(suite, store, records, meter.warn)
+            borrow(suite, store, records, meter.warn)
         execution_of = None if tuning_only else _execution_of(suite, executor)
         choice = {"update": update, "accept_outdated": setup.accept_outdated}
-        decided = review(suite, records, execution_of=execution_of, **choice)
+        decided = review(suite, store, records, execution_of=execution_of, **choice)
         carry_out(decided, store, records, meter.warn)
+        spared = decided.spared
     store.keep(to_json(suite))
 
-    sweep = _Sweep(suite, store, executor, meter, setup, Records() if rerun else records, rerun)
+    if spared:
+        records = records.without(spared)
+    known = Records() if rerun else records
+    sweep = _Sweep(suite, store, executor, meter, setup, known, rerun, {*spared})
     trials: list[PlannedRun] = []
     has_long_stages = bool(suite.spec.tune and suite.spec.tune.trials)
     for runs, n_later in sweep.stages(suite.exhaustive if exhaustive else None):
@@ -227,7 +233,10 @@ def review_for_shards(
     """
     if update:
         suite.plan.choices = {}  # today's code decides again
-    decide = functools.partial(review, suite, update=update, accept_outdated=accept_outdated)
+    _note_planning(suite)
+    decide = functools.partial(
+        review, suite, store, update=update, accept_outdated=accept_outdated, may_spare=False
+    )
     records = store.read()
     decided = decide(records)
     if not decided.changes_folder:
@@ -236,12 +245,18 @@ def review_for_shards(
         return records
     with store.turn():
         records = store.read()
-        if (decided := decide(records)).replaced:
+        if (decided := decide(records)).replaced or decided.returning:
             store.refuse_workers()
             records = store.combine()
             decided = decide(records)
         carry_out(decided, store, records, note)
     return records
+
+
+def _note_planning(suite: Suite) -> None:
+    """Note the code that the rounds of a suite's budgets hold for, so that an edit is noticed."""
+    if suite.plan.lengths or suite.plan.epoch_lengths:
+        suite.planned_with = code_of_suite(suite.source)
 
 
 def _execution_of(suite: Suite, executor: Executor) -> ExecutionOf | None:
@@ -252,33 +267,6 @@ def _execution_of(suite: Suite, executor: Executor) -> ExecutionOf | None:
     if any(item.is_timed for item in suite.spec.items):
         return lambda _: SIMULATED
     return None
-
-
-def _borrow_records(
-    suite: Suite, store: Store, records: Records, note: Callable[[str], None]
-) -> None:
-    """Copy the records that the suite lacks from the one that `runs_from` names.
-
-    A valid one also takes the place of an outdated one. Outdated ones are judged like its own.
-    """
-    source = records_to_borrow(suite, store.folder)
-    note_changed_data(suite, source)
-    note_changed_data(suite, records)
-    invalid = outdated_records(suite, source)
-    own_invalid = outdated_records(suite, records)
-    run_ids = {run.id for run in (*tuning_runs(suite, source), *tuned_runs(suite, source))}
-    offered = {run_id for run_id in run_ids if source.has_result(run_id)}
-    valid = {run_id for run_id in offered if source.stored_id(run_id) not in invalid}
-    if replaced := own_invalid.keys() & map(records.stored_id, valid):
-        set_aside(store, records, replaced)
-    if missing := [run_id for run_id in sorted(offered) if not records.has_result(run_id)]:
-        if published_to_borrow(suite, store.folder):
-            taken = counted(len(missing), "published record")
-            note(f"using {taken} of {suite.spec.runs_from}; --rerun trains the runs here")
-        records.take(source.of(missing))
-        store.write(records)
-        for text in store.faults.unreported(lost=False):
-            note(text)
 
 
 def check_runs(suite: Suite) -> None:
@@ -344,6 +332,8 @@ class _Sweep:
     """The records so far, which grow as fleets finish."""
     starts_again: bool = False
     """Whether runs start at round 0 even if they have a checkpoint."""
+    spared: set[str] = field(default_factory=set)
+    """The ids of outdated records in the folder, which are set aside once their runs are needed."""
 
     def stages(self, extra: Suite | None = None) -> Iterator[tuple[list[PlannedRun], int]]:
         """Yield the runs of each stage of tuning, and the number of later stages.
@@ -409,6 +399,10 @@ class _Sweep:
             models = self.store.report.relative_to(self.store.folder) / MODELS_FOLDER
             units = [dataclasses.replace(unit, models=models.as_posix()) for unit in units]
         run_ids = {spec.id for spec in self.left(units)}
+        if needed := self.spared & run_ids:
+            aside = set_aside(self.store, self.store.combine(), needed)
+            self.meter.warn(f"{counted(len(needed), 'more outdated run')}: set aside in {aside}")
+            self.spared -= needed
         if self.starts_again:
             self.store.discard_checkpoints(run_ids)
         if run_ids and (target := set_models_aside(self.store, run_ids)):

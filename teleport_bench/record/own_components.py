@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from teleport_bench.core import plugins, registry, users_modules
+from teleport_bench.core.strict_model import walk_nested
 from teleport_bench.core.versions import version_of
 from teleport_bench.problems.losses import BUILT_IN_MEASURES, MEASURES
 from teleport_bench.record.schema import Code, Record
@@ -76,6 +77,17 @@ def own_code(settings: Mapping[str, Any]) -> Code:
         if modules := own_modules(settings):
             code["modules"] = modules
     return code
+
+
+def names_in(source: Mapping[str, Any]) -> dict[str, Any]:
+    """Return settings that choose every component which a parsed suite may name."""
+    strings = {value for _, value in walk_nested(source, numbers=False) if isinstance(value, str)}
+    return {"problem": {"name": ""}, "others": [{"name": name} for name in sorted(strings)]}
+
+
+def code_of_suite(source: Mapping[str, Any]) -> Code:
+    """Describe the user's code of all runs of a parsed suite."""
+    return own_code(names_in(source))
 
 
 def describe_module(name: str) -> str:

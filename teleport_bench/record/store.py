@@ -224,6 +224,12 @@ class Store:
         yield self.folder
         yield from sorted(path.parent for path in self.folder.glob(f"*=*/**/{SUITE_FILE}"))
 
+    def set_aside(self) -> list[Store]:
+        """Return the folders with the records that this one has set aside, the latest first."""
+        folders = [p.parent for p in self.folder.glob(f"{SET_ASIDE_FOLDER}/*/{RECORDS_FILE}")]
+        numbered = [folder for folder in folders if folder.name.isdecimal()]
+        return [Store(folder) for folder in sorted(numbered, key=lambda path: -int(path.name))]
+
     def clear_checkpoints(self) -> list[Path]:
         """Remove what finished fleets have left behind. This requires exclusive access.
 
@@ -429,23 +435,15 @@ class Store:
         yield from self.read().values()
 
 
-def merge(store: Store, records: Records, folder: Path) -> int:
-    """Copy those records of another folder that are missing or have failed in this one.
+def check_mergeable(store: Store, records: Records, folder: Path, other: Records) -> None:
+    """Raise UserError unless two folders have the same suite, and agree on their common runs.
 
     Args:
-        store: The results folder that receives them.
-        records: All its records, to which the new ones are added.
+        store: A results folder.
+        records: Its records.
         folder: The other results folder.
-
-    Returns:
-        The number of records that were copied.
-
-    Raises:
-        UserError: Before anything is written, if the folders belong to different suites, or if they
-            have different results for one run.
+        other: Its records.
     """
-    if not (folder / SUITE_FILE).is_file():
-        raise UserError(f"{folder} has no results: choose folders with a {SUITE_FILE}")
     suite = (folder / SUITE_FILE).read_bytes()
     suite_file = store.report / SUITE_FILE
     present = suite_file.read_bytes() if suite_file.is_file() else suite
@@ -456,32 +454,34 @@ def merge(store: Store, records: Records, folder: Path) -> int:
             f"{folder} has results of the suite {other_suite}, but {store.folder} of "
             f"{this_suite}: merge folders of the same suite"
         )
-    other = Store(folder).read()
-    common_ids = set(records) & set(other)
-    # A run that failed here is replaced if it succeeded in the other folder.
-    repaired_ids = records.failed - other.failed
-    new = other.of(key for key in other if key not in common_ids or key in repaired_ids)
-    comparable_ids = common_ids - records.failed - other.failed
     # Records of the same run differ in date and timing, which is no conflict; their results must
     # agree.
     conflicts = [
         key
-        for key in comparable_ids
+        for key in (set(records) & set(other)) - records.failed - other.failed
         if other[key] != records[key]
         and digest_of(other[key].result()) != digest_of(records[key].result())
     ]
     if conflicts:
         raise UserError(
             f"{folder} and {store.folder} have different results of {len(conflicts)} runs "
-            f"({first_few(conflicts)}), from different code or processors: remove one of the "
-            "folders"
+            f"({first_few(conflicts)}), from different code, data or processors: keep both "
+            "folders apart, and see their differences with `teleport-bench compare`"
         )
+
+
+def merge(store: Store, records: Records, folder: Path, other: Records) -> int:
+    """Copy the missing or failed runs from a folder after `check_mergeable`, and count them."""
+    # A run that failed here is replaced if it succeeded in the other folder.
+    repaired_ids = records.failed - other.failed
+    new = other.of({*other} - ({*records} - repaired_ids))
     records.take(new)
     store.write(records)
     store.keep_changes(records)
+    suite_file = store.report / SUITE_FILE
     if not suite_file.is_file():
         with writing(store.folder):
-            write_atomically(suite_file, suite)
+            write_atomically(suite_file, (folder / SUITE_FILE).read_bytes())
     store.faults.adopt(other.faults, other.faults)
     return len(new)
 

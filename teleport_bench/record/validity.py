@@ -20,7 +20,13 @@ from teleport_bench.core.version import installed_version
 from teleport_bench.core.versions import version_of
 from teleport_bench.record.checkpoint import EVERY
 from teleport_bench.record.corrections import faults_of
-from teleport_bench.record.own_components import describe_module, namesakes_in, users_components
+from teleport_bench.record.own_components import (
+    describe_module,
+    names_in,
+    namesakes_in,
+    users_components,
+)
+from teleport_bench.record.records import id_as_stored
 from teleport_bench.record.schema import Code, Made, RealNetwork, Record
 from teleport_bench.spec.run import RunSpec
 
@@ -157,7 +163,8 @@ def reasons_against(record: Record, question: Question) -> list[Reason]:
     """
     if record.status == "failed":
         return []
-    faults = faults_of(record, question.run_id, question.planned_on, question.network)
+    run_id = id_as_stored(record, question.run_id)
+    faults = faults_of(record, run_id, question.planned_on, question.network)
     reasons = [*map(Reason.of_correction, faults)]
     if namesakes := namesakes_in(record):
         cause = "another component of the same name"
@@ -259,7 +266,8 @@ def changes_of_code(
     upgrade = _upgrade_since(code, environment)
     components = dict(users_components(settings))
     reasons = []
-    for name, then in code.get("modules", {}).items():
+    # A checkpoint of 0.7.0 has all modules of its process, even if its run has no such code.
+    for name, then in code.get("modules", {}).items() if components else ():
         if modules is not None:
             now = modules.get(name)
         elif name in components:  # a script's metric, of an earlier release
@@ -277,12 +285,18 @@ def changes_of_code(
         for name, now in present.items():
             if name in components and "parts" not in code:  # a script's, of an earlier release
                 now = digest_of(components[name]) or ""
-            is_explained = name in components and name in plugins and reasons
+            is_explained = name in components and {r.kind for r in reasons} == {Kind.UPGRADE}
             # a file that was only renamed has the same version
             if not is_explained and now not in map(present_form, plugins.values()):
                 reasons += _change_of_code(name, plugins.get(name, gone), now, upgrade)
     # Nobody need be asked about a run that an edit has outdated anyway.
     return [reason for reason in reasons if reason.kind is Kind.EDIT] or reasons
+
+
+def edits_since_planning(code: Any, source: Mapping[str, Any]) -> list[Reason]:
+    """Return the edits since a suite's budgets became rounds, given its `code_of_suite` then."""
+    reasons = changes_of_code(code, {}, names_in(source)) if code else []
+    return [reason for reason in reasons if reason.kind is Kind.EDIT]
 
 
 def _upgrade_since(code: Code, environment: Mapping[str, Any]) -> str | None:

@@ -2,6 +2,7 @@
 
 - results.py: the runs of a suite with their values; read this first
 - build.py, folders.py: from results to files
+- ownership.py, stored_reports.py, file_names.py: which files a report may replace
 - items/: tables, figures, maps and claims
 - statistics.py, ranks.py, verdict.py: who is ahead
 - chart.py: the description of a figure, which chart_drawing.py and the page's charts.js draw

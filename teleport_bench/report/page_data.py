@@ -14,7 +14,6 @@ from typing import Any
 
 from matplotlib.markers import MarkerStyle
 
-from teleport_bench.core.errors import without_home
 from teleport_bench.report.chart import Axis, Chart, Line
 from teleport_bench.report.drawing import Drawing
 from teleport_bench.report.items.explorer import Explorer
@@ -45,7 +44,7 @@ def with_data(
     content = {"charts": charts, "explorer": explorer and _dump_explorer(explorer)}
     linked = {path: data for path, data in files.items() if f'href="{path}"' in page}
     packed = {
-        "data": _pack(without_home(_to_json(content)).encode()),
+        "data": _pack(_to_json(content).encode()),
         "files": _pack(_to_json({path: _encode(data) for path, data in linked.items()}).encode()),
     }
     notices = []

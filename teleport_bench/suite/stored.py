@@ -12,6 +12,7 @@ from teleport_bench.core.errors import (
     TeleportRuntimeWarning,
     UserError,
 )
+from teleport_bench.core.paths import may_have_home, without_homes
 from teleport_bench.core.registry import replaced, used_versions
 from teleport_bench.legacy.dependence import earlier_rules
 from teleport_bench.legacy.rules import Rules
@@ -38,8 +39,12 @@ def to_json(suite: Suite) -> str:
         content["lengths"] = suite.plan.lengths
     if suite.file:
         content["file"] = suite.file
+    if suite.data_folder:
+        content["data"] = suite.data_folder
     if used := used_versions(suite.source):
         content["plugins"] = used
+    if suite.planned_with:
+        content["planned_with"] = suite.planned_with
     # Indenting thousands of scores would triple their size, so these have a line for each entry.
     in_lines = {
         "defaults": defaults_for(suite.source, suite.plan.rules.defaults),
@@ -64,13 +69,27 @@ def is_stored_as(suite: Suite, text: str) -> bool:
 
 def parse(text: str) -> dict[str, Any]:
     """Return the content of a suite.json of any release, in today's format."""
-    return migrated(json.loads(text))
+    content = migrated(json.loads(text))
+    # Earlier releases stored absolute paths as they were written.
+    return without_homes(content) if may_have_home(text.encode()) else content
 
 
 def rules_of(content: Mapping[str, Any]) -> Rules:
     """Return the rules and defaults by which a result of `parse` becomes its runs."""
     earlier = changed_since(content["suite"], content["defaults"])
     return Rules(**content.get("rules", {}), defaults=earlier)
+
+
+def planned_with(content: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the user's code for which the budgets in a result of `parse` became rounds."""
+    if "planned_with" in content:
+        return dict(content["planned_with"])
+    # Earlier releases only noted the plugins. Scripts' components depend on the version of Python.
+    plugins = content.get("plugins")
+    if not (content.get("lengths") and isinstance(plugins, dict)):
+        return {}
+    files = {name: str(version) for name, version in plugins.items() if name.endswith(".py")}
+    return {"plugins": files} if files else {}
 
 
 def from_json(text: str, path: str = "suite.json") -> Suite:
@@ -88,6 +107,8 @@ def from_json(text: str, path: str = "suite.json") -> Suite:
         suite = plan_suite(content["name"], content["suite"], where, plan)
         suite.overrides = [str(override) for override in content.get("overrides", [])]
         suite.file = content.get("file")
+        suite.data_folder = content.get("data")
+        suite.planned_with = planned_with(content)
         defaults, options = content.get("styles", ({}, {}))
         style_map = SourceMap(path, "")
         suite.styles = (checked_style(defaults, style_map), checked_style(options, style_map))

@@ -38,6 +38,7 @@ table = [{ name = "error", values = ["distance_rows"] }]
 TUNED = SUITE.replace("lr = 0.1, ", "") + (
     'tune = { lr = [0.01, 0.1, 0.3], seeds = [9], extend = 0, metric = "distance_rows" }\n'
 )
+ONLY_LAZY = ("--set", 'method=[{ algorithm = "lazy" }]')
 FOLDER = Path("results/s")
 RUN = ("run", "s.toml", "--plugin", "lazy.py", "--device", "cpu")
 
@@ -97,16 +98,82 @@ def test_an_edit_repeats_its_runs_and_keeps_the_earlier_ones(suite, n_repeated, 
     assert "set-aside" not in command("report", "all", "--plugin", "lazy.py").out
 
 
-def test_an_edit_that_changes_the_costs_plans_a_budget_again(command):
+@pytest.mark.parametrize("suite", ["s.toml", FOLDER], ids=["file", "folder"])
+def test_an_edit_that_changes_the_costs_plans_a_budget_again(command, suite):
     Path("lazy.py").write_text(PLUGIN.replace("r.mix(y)", "r.mix(r.mix(y) if SHARE == 1 else y)"))
     Path("s.toml").write_text(SUITE.replace("rounds = 30", 'rounds = "100 kB"'))
     assert command(*RUN).code == 0
     earlier = final_errors()
     share(1.0)
-    command(*RUN)
+    command("run", suite, *RUN[2:])
     command(*RUN, "--out", "fresh")
     assert final_errors() == final_errors("fresh/s")
     assert final_errors().keys() != earlier.keys()
+
+
+def test_rounds_that_other_code_could_pay_are_outdated_even_if_their_runs_are_current(command):
+    Path("lazy.py").write_text(PLUGIN.replace("r.mix(y)", "r.mix(r.mix(y) if SHARE == 1 else y)"))
+    Path("s.toml").write_text(SUITE.replace("rounds = 30", 'rounds = "100 kB"'))
+    command(*RUN)
+    rounds = tb.load_results(FOLDER).runs.query("method == 'lazy'")["rounds"].iloc[0]
+    share(1.0)
+    assert " 3 of them new" in command(*RUN, "--set", f"rounds={rounds:.0f}", *ONLY_LAZY).err
+    assert (tb.load_results(FOLDER).runs["outdated"] != "").sum() == 3
+
+
+@pytest.mark.parametrize("suite", [SUITE, TUNED], ids=["plain", "tuned"])
+def test_switching_between_two_versions_trains_nothing_twice(command, suite):
+    Path("s.toml").write_text(suite)
+    seen = {}
+    for value in (0.01, 1.0, 0.01, 1.0, 0.01):
+        share(value)
+        done = command(*RUN, "--keep", "mean")
+        assert (" 0 of them new" in done.err) == ("took back" in done.err) == (value in seen)
+        errors = final_errors()
+        models = [(FOLDER / "models" / f"{key}.pt").read_bytes() for key in errors]
+        assert seen.setdefault(value, (errors, models)) == (errors, models)
+        assert "outdated" not in tb.load_results(FOLDER).runs
+
+
+def test_merge_prefers_the_current_one_of_two_records(command):
+    command(*RUN)
+    earlier = curves()
+    share(1.0)
+    command(*RUN)
+    later = curves()
+    for value, expected in ((1.0, later), (0.01, earlier)):
+        share(value)
+        assert command("merge", FOLDER, FOLDER / "set-aside" / "1", "--plugin", "lazy.py").code == 0
+        assert curves() == expected
+
+
+def test_a_run_with_other_settings_leaves_the_runs_of_the_report_that_it_keeps(command):
+    Path("s.toml").write_text(TUNED)
+    command(*RUN)
+    share(0.01, "a comment")
+    command(*RUN, "--set", "topology=star")
+    assert " 0 of them new" in command(*RUN, "--accept-outdated").err
+
+
+def test_a_search_repeats_an_outdated_run_that_it_comes_to_choose(command):
+    Path("s.toml").write_text(TUNED)
+    for lr in (0.01, 0.1, 0.3):
+        command(*RUN, "--set", f"lr={lr}")
+    share(1.0)
+    command(*RUN)
+    command(*RUN, "--out", "fresh")
+    report = next(path for path in Store(FOLDER).reports() if tb.load_results(path).suite.tuning)
+    assert final_errors(report) == final_errors("fresh/s")
+
+
+def test_a_choice_by_outdated_trials_is_outdated(command):
+    Path("s.toml").write_text(TUNED)
+    command(*RUN)
+    share(0.02)
+    command(*RUN, "--set", "grid.seed=[7]")  # repeats the trials, which both reports share
+    share(0.01)
+    command("status", FOLDER, "--plugin", "lazy.py")
+    assert (tb.load_results(FOLDER).runs["outdated"] != "").sum() == 3
 
 
 def test_an_accepted_edit_stays_accepted_until_the_next(command):

@@ -54,7 +54,7 @@ def test_every_record_of_an_earlier_release_is_read(earlier: Path, tmp_path: Pat
             assert record.made.model_dump()["code"] == expected[key]["made"]["code"]
     assert not store.faults
     with Store(tmp_path / "new") as new:
-        assert merge(new, new.read(), earlier) == len(expected)
+        assert merge(new, new.read(), earlier, Store(earlier).read()) == len(expected)
         assert new.read().keys() == expected.keys()
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import teleport_bench as tb
-from teleport_bench.core.errors import without_home
+from teleport_bench.core.paths import without_home
 from teleport_bench.report import build, ownership
 from teleport_bench.report.file_names import files_of_results, parts_in
 from teleport_bench.report.ownership import refuse_foreign
