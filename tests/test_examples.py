@@ -11,6 +11,9 @@ import torch
 import teleport_bench as tb
 import teleport_kernels as tk
 
+# `torch.manual_seed` formats the stack, and Python warns of a frame that `runpy` has made.
+pytestmark = pytest.mark.filterwarnings("ignore:Module globals is missing a __spec__.loader")
+
 EXAMPLES = Path(__file__).parents[1] / "examples"
 
 

@@ -3,6 +3,7 @@
 import copy
 import io
 import pickle
+import random
 from collections import Counter, defaultdict
 
 import pytest
@@ -406,6 +407,37 @@ def test_a_copy_trains_its_own_modules(k, clone):
     pair = Pair(k=k).train()
     pair.ours, pair.optimizer = clone((pair.ours, pair.optimizer))
     pair.train().assert_equal()
+
+
+@both_methods
+@pytest.mark.parametrize("seed", range(2))
+def test_a_random_walk_over_what_users_do(k, seed):
+    rng, pair = random.Random(seed), Pair(k=k, period=3, make=tied_and_frozen)
+
+    def freeze_or_unfreeze():
+        is_trained = rng.random() < 0.5
+        for model in pair.ours + pair.theirs:
+            model[0].weight.requires_grad_(is_trained)
+
+    def replace_a_layer():
+        layer = nn.Linear(4, 2).double()
+        for model in pair.ours + pair.theirs:
+            model[4] = copy.deepcopy(layer)
+        pair.plain.param_groups[0]["params"] = parameters(pair.theirs)
+
+    def resume():
+        state = saved_and_loaded(pair.optimizer.state_dict())
+        pair.ours = copy.deepcopy(pair.ours)
+        pair.optimizer = tk.GossipSGD(pair.ours, pair.matrices, lr=1.0, seed=7)
+        pair.optimizer.load_state_dict(state)
+
+    def change():
+        pair.train(1, after=rng.choice([there_and_back, assign_data, clip, drop_gradients]))
+
+    pair.train(1)
+    for action in rng.choices([freeze_or_unfreeze, replace_a_layer, resume, change], k=20):
+        action()
+        pair.train(rng.randrange(3)).assert_equal(1e-9)
 
 
 def test_a_saved_module_has_only_its_own_row():
