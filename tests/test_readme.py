@@ -112,25 +112,20 @@ def test_the_sample_of_the_kernels_has_the_ratios_of_the_page_on_speed() -> None
     assert sorted(shown) == sorted(cases["times_ours"].map("{:.2f}".format))
 
 
-def _gains_of_the_optimiser() -> dict[tuple[str, int], list[str]]:
-    """Return by model and parameters the gains over both loops, on one and then two threads."""
-    gains: dict[tuple[str, int], list[str]] = {}
+def test_the_gains_of_the_optimisers_are_the_measured_ones() -> None:
+    page = (ROOT / "docs/results/speed.md").read_text("utf-8")
+    columns = ["Nodes.backward", "Nodes", "GossipSGD", "flat", "vmap"]
     for machine in OF_KERNELS:
         path = ROOT / f"results/kernels/{machine}/optimiser/benchmark.json"
-        for entry in json.loads(path.read_bytes())["benchmarks"]:
-            if (facts := entry["extra_info"])["who"] != "GossipSGD":
-                gain = _two_digits(str(facts["times_ours"]))
-                gains.setdefault((facts["model"], facts["params"]), []).append(gain)
-    return gains
-
-
-def test_the_gain_of_the_optimiser_is_the_measured_one() -> None:
-    page = (ROOT / "docs/results/speed.md").read_text("utf-8")
-    for (model, params), gains in _gains_of_the_optimiser().items():
-        assert f"| {params:,} | {' | '.join(gains)} |" in page
-        if model == "mlp":
-            assert_quoted("README.md", "16 MLPs", f"{gains[0]} times")
-            assert_quoted("kernels/README.md", f"{gains[0]} times", f"{gains[1]} times")
+        cases = pd.DataFrame(e["extra_info"] for e in json.loads(path.read_bytes())["benchmarks"])
+        gains = cases.pivot_table("speedup", ["model", "nodes", "params"], "who")[columns]
+        for (_, nodes, params), row in gains.iterrows():
+            cells = " | ".join(_two_digits(str(gain)) for gain in row)
+            assert f"| {nodes} | {params:,} | {cells} |" in page
+        if machine == OF_KERNELS[0]:
+            of_mlps = gains["Nodes.backward"].drop(["lenet", "resnet"], level="model")
+            for readme in ("README.md", "kernels/README.md"):
+                assert_quoted(readme, f"{of_mlps.min():.2g} to {of_mlps.max():.2g} times")
 
 
 def test_the_largest_factors_compare_methods_on_the_same_graph() -> None:
