@@ -81,11 +81,9 @@ def assert_the_paper_fits():
 
 
 def test_a_smaller_tutorial_ends_with_a_latex_table_and_a_pdf(follow):
-    smaller = "--set rounds=4 --set grid.nodes=[8] --set grid.seed=[0,1] --set tune.lr=[0.2]"
-    follow(
-        "tutorial", lambda page: page.replace("run my-suite.toml", f"run my-suite.toml {smaller}")
-    )
-    table, figure = re.findall(r"\{(results/\S+)\}", Path("paper.tex").read_text())
+    smaller = "--set rounds=10 --set nodes=16 --set grid.seed=[0,1] --set tune.lr=[0.2]"
+    follow("tutorial", lambda page: page.replace("mine/results\n", f"mine/results {smaller}\n"))
+    table, figure = re.findall(r"\{(mine/results/\S+)\}", Path("paper.tex").read_text())
     assert "TELEPORTATION" in Path(table).read_text()
     assert Path(figure).read_bytes().startswith(b"%PDF")
     assert_the_paper_fits()
@@ -94,10 +92,11 @@ def test_a_smaller_tutorial_ends_with_a_latex_table_and_a_pdf(follow):
 @pytest.mark.slow
 def test_the_tutorial_shows_what_it_says(follow):
     follow("tutorial")
-    accuracy = means("my-suite", "test_accuracy_rows", "topology", "nodes", "problem.data.name")
-    lead = accuracy["TELEPORTATION"] - accuracy["D-SGD"]
-    assert lead["ring", 128].min() > 0.1
-    assert lead.drop("ring").abs().max() < 0.03
+    runs = tb.load_results("mine/results/suite").runs
+    accuracy = runs.groupby(["topology", "method"])["test_accuracy_rows"].mean().unstack()
+    lead = accuracy["TELEPORTATION"] - accuracy[["D-SGD", "D-SGD, GM"]].max(axis=1)
+    assert lead["ring"] > 0.05
+    assert lead.drop("ring").abs().max() < 0.01
     assert_the_paper_fits()
 
 
@@ -155,7 +154,7 @@ def test_the_guide_models(follow):
 def test_the_data_of_the_guide_models_are_valid_choices():
     page = (DOCS / "guides/models.md").read_text("utf-8")
     choices = re.findall(r"^\| [^|]+ \| `(\{.*\})` \|$", page, re.MULTILINE)
-    assert len(choices) == 5
+    assert len(choices) == 6
     for choice in choices:
         assert tb.DATA.resolve(tomllib.loads(f"data = {choice}")["data"])
 

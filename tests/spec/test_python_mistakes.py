@@ -110,8 +110,8 @@ PYTHON: dict[str, tuple[Callable[[], object], str]] = {
         lambda: tb.topology("ring", 20_000).matrix(),
         "4e+08 entries",
     ),
-    "a hub id that is a path": (
-        lambda: tb.DATA.resolve({"name": "hub", "source": "org/../.."}),
+    "a source with a line break": (
+        lambda: tb.DATA.resolve({"name": "hub", "source": "org/a\nb"}),
         "string should match pattern",
     ),
 }
