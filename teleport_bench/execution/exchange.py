@@ -111,7 +111,7 @@ def merge_current(
     if any(key in records and records[key].made != other[key].made for key in other):
         other.accepted |= records.accepted
         for each in (records, other):
-            note_changed_files(suite, each)
+            note_changed_files(suite, each, folder)
         superseded = _superseded(suite, records, other)
         skipped = _superseded(suite, other, records)
         other = other.without(skipped)

@@ -11,6 +11,7 @@ from sklearn.datasets import dump_svmlight_file
 
 import teleport_bench as tb
 from teleport_bench.analysis.outdated import outdated_runs
+from teleport_bench.core.data_folders import with_copies_in
 from teleport_bench.core.registry import DATA
 from teleport_bench.data import hub, load
 from teleport_bench.record.store import CHANGED_DATA_FILE, Store
@@ -183,3 +184,56 @@ def test_samples_that_move_to_another_client_are_a_change(data, tmp_path):
     for first, is_change in ((20, False), (10, True)):
         run_suite(tmp_path / "out", write_leaf(data, X[:, 0], first), "dsgd", problem=by_user)
         assert (tmp_path / "out" / "s" / "set-aside").exists() == is_change
+
+
+SUITE = """
+title = "Own data"
+method = [{ algorithm = "dsgd" }]
+run = { nodes = 2, rounds = 2, lr = 0.1, problem = { name = "least_squares", data = %s } }
+"""
+
+
+def test_a_report_finds_the_data_that_run_was_given_or_says_that_it_cannot(bench, tmp_path):
+    given, suite, out = tmp_path / "given", tmp_path / "s.toml", tmp_path / "out"
+    given.mkdir()
+    write_npz(given, X[:, 0])
+    suite.write_text(SUITE % '{ name = "npz", source = "set" }')
+    with with_copies_in(tmp_path / "data"):  # `--data` sets the variable for the whole process
+        assert bench("run", suite, "--out", out, "--data", given).code == 0
+    assert "data" not in bench("report", suite, "--out", out).err.replace(str(tmp_path), "")
+    write_npz(given, X[:, 1])
+    assert "on data that have changed since" in bench("report", suite, "--out", out).err
+    given.rename(tmp_path / "gone")
+    assert "the data could not be compared" in bench("report", suite, "--out", out).err
+
+
+def test_data_of_a_plugin_count_by_their_samples_also_in_a_report(tmp_path):
+    path = tmp_path / "x.txt"
+    np.savetxt(path, X)
+
+    @DATA.register("mine")
+    def mine():
+        x = np.loadtxt(path)
+        return x, x[:, 0]
+
+    run_suite(tmp_path, "mine", "dsgd")
+    for samples, is_outdated in ((X, False), (2 * X, True)):
+        np.savetxt(path, samples, fmt="%.3f")
+        assert ("outdated" in tb.load_results(tmp_path / "s").runs) == is_outdated
+
+
+def test_borrowed_runs_are_outdated_once_their_source_has_other_data(bench, data, tmp_path):
+    source, borrower, out = tmp_path / "s.toml", tmp_path / "b.toml", tmp_path / "out"
+    source.write_text(SUITE % '{ name = "npz", source = "set" }')
+    borrower.write_text('title = "B"\nruns_from = "s.toml"\n')
+
+    def is_marked_without_the_data():
+        (data / "set.npz").unlink()
+        return "outdated" in tb.load_results(out / "b").runs
+
+    for column, suites in ((0, [source]), (1, [source, borrower]), (0, [source])):
+        write_npz(data, X[:, column])
+        for suite in suites:
+            assert bench("run", suite, "--out", out).code == 0
+        if (out / "b").exists():  # the last run has taken older records back
+            assert is_marked_without_the_data() == (suites == [source])

@@ -57,7 +57,7 @@ def measured(tmp_path_factory: pytest.TempPathFactory, bench: Callable[..., Any]
 
 
 def test_a_run_leaves_tables_a_figure_and_all_samples(measured: Path) -> None:
-    names = {p.relative_to(measured).as_posix() for p in measured.rglob("*") if p.is_file()}
+    names = {p.relative_to(measured).as_posix() for p in measured.rglob("[!.]*") if p.is_file()}
     tables = {
         f"tables/{name}.{form}"
         for name in ("in-cache", "rivals", "times-a-copy")

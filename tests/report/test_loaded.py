@@ -71,7 +71,7 @@ def test_tables_and_figures_equal_those_of_the_report(results: Any, finished: Pa
 def test_a_report_is_written_into_any_folder(results: Any, tmp_path: Path) -> None:
     folder, page = results.folder, results.to_report(tmp_path / "paper")
     assert page.read_bytes() == (folder / "index.html").read_bytes()
-    written = {path.relative_to(page.parent): path for path in page.parent.rglob("*.*")}
+    written = {path.relative_to(page.parent): path for path in page.parent.rglob("[!.]*.*")}
     assert len(written) > 3
     for name, path in written.items():
         assert path.read_bytes() == (folder / name).read_bytes()

@@ -20,6 +20,8 @@ def test_a_run_writes_tables_and_figures_in_every_form_and_nothing_else(folder):
     written = {p.relative_to(folder).as_posix() for p in folder.rglob("*") if p.is_file()}
     assert written == {
         ".lock",  # it stays; only its lock matters
+        ".written.json",
+        ".written.lock",
         "suite.json",
         RECORDS_FILE,
         *REPORT_FILES,
