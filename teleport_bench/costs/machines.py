@@ -5,7 +5,8 @@ from __future__ import annotations
 import functools
 import itertools
 import weakref
-from collections.abc import Iterable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
@@ -100,6 +101,8 @@ class Machines:
         self._transfers: weakref.WeakKeyDictionary[Phase, Transfer] = weakref.WeakKeyDictionary()
         self._all_reduces: weakref.WeakKeyDictionary[AllReduce, tuple[Steps, float]]
         self._all_reduces = weakref.WeakKeyDictionary()
+        self._among_first: dict[Hashable, tuple[Steps, float]] = {}
+        """The all-reduces of the nodes 0 .. k-1, by k and sizes, if all nodes are alike."""
         self._hops: weakref.WeakKeyDictionary[Phase | AllToAll, list[Phase] | None]
         self._hops = weakref.WeakKeyDictionary()
         self._summaries: weakref.WeakKeyDictionary[Phase | AllToAll, tuple[Loads, float]]
@@ -194,7 +197,8 @@ class Machines:
     def all_reduce(self, reduce: AllReduce) -> tuple[Steps, float]:
         """Return the steps of one of the `groups` of an all-reduce, and their total time."""
         if reduce not in self._all_reduces:
-            self._all_reduces[reduce] = self._choose_all_reduce(reduce)
+            choose = self._move_all_reduce if self._are_alike else self._choose_all_reduce
+            self._all_reduces[reduce] = choose(reduce)
         return self._all_reduces[reduce]
 
     def hop_times(self, graph: AnyTopology) -> Floats | None:
@@ -316,6 +320,13 @@ class Machines:
         network = self.network
         return network.in_seconds and not (network.delay or network.latencies or network.regions)
 
+    @functools.cached_property
+    def _are_alike(self) -> bool:
+        """Whether the time of messages between nodes does not depend on which nodes these are."""
+        has_equal_links = self._has_equal_links or not (self._link_times or self.network.tau > 1)
+        ports = (each[:-1] for each in (self.upload, self.download) if each is not None)
+        return self.routes is None and has_equal_links and not any(map(np.ptp, ports))
+
     def _slowest_links(self, phase: AllToAll) -> Iterable[Floats | float] | None:
         """Return the time of each node's slowest link out and in; None to list the messages."""
         network, nodes = self.network, phase.source
@@ -369,6 +380,16 @@ class Machines:
     @functools.cached_property
     def _server_link(self) -> float:
         return self._link_times.slowest() if self._link_times else self.network.tau
+
+    def _move_all_reduce(self, reduce: AllReduce) -> tuple[Steps, float]:
+        """Do as `_choose_all_reduce` does, but only once for all sets of k nodes that are alike."""
+        nodes = reduce.nodes
+        key = len(nodes), reduce.size, reduce.compressed, reduce.count
+        if key not in self._among_first:
+            first = replace(reduce, nodes=np.arange(len(nodes)))
+            self._among_first[key] = self._choose_all_reduce(first)
+        steps, duration = self._among_first[key]
+        return [(step.among(nodes), repetitions) for step, repetitions in steps], duration
 
     def _choose_all_reduce(self, reduce: AllReduce) -> tuple[Steps, float]:
         """Return the steps of the fastest all-reduce that the network allows, and their time."""

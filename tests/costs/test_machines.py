@@ -7,6 +7,7 @@ from scipy.stats import binom
 import teleport_bench as tb
 from teleport_bench.conditions.named_networks import NAMED_NETWORKS
 from teleport_bench.conditions.node_values import of_nodes
+from teleport_bench.costs.machines import Machines
 from teleport_bench.record.corrections import faults_of
 
 
@@ -250,3 +251,21 @@ def test_earlier_records_are_marked_if_their_machines_were_wrong(steps, network,
     assert not faults_of(record, record.id)
     made = record.made.model_copy(update={"code": record.made.code | {"corrections": 3}})
     assert len(faults_of(record.model_copy(update={"made": made}), record.id)) == n_faults
+
+
+@pytest.mark.parametrize("active", [1, 4, 5])
+@pytest.mark.parametrize(
+    "machines",
+    [
+        {},
+        {"compute": 0.1, "transmission": 0.1, "latency": 0},
+        {"latency": 0.01, "upload": 1e4, "download": 2e4, "overhead": 1e-3},
+    ],
+)
+def test_equal_machines_share_the_choice_of_an_all_reduce(machines, active, monkeypatch):
+    run = {"nodes": 12, "active": active, "problem": "quadratic", "lr": 0.1, "rounds": 40}
+    spec, network = tb.RunSpec(algorithm="sampled_allreduce", **run), tb.Network(**machines)
+    shared = tb.simulate(spec, network)
+    monkeypatch.setattr(Machines, "_are_alike", False)
+    for name, values in vars(tb.simulate(spec, network)).items():
+        np.testing.assert_allclose(getattr(shared, name), values, rtol=1e-12, err_msg=name)

@@ -43,8 +43,8 @@ def project(folder, source, n_rows):
 
 
 def n_training_rows(folder):
-    (run_id,) = pd.read_csv(folder / "runs.csv", dtype=str)["id"]
-    return Store(folder).read()[run_id].problem["data"]["train"]
+    (record,) = Store(folder).read().values()
+    return record.problem["data"]["train"]
 
 
 @pytest.mark.parametrize("source", ["p.csv", "blood_test.csv", "../p.csv", "raw/2024/p.csv.gz"])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -68,14 +67,11 @@ def test_every_run_of_today_s_suite_has_a_committed_record(committed: Opened) ->
 
 def test_tables_figures_and_page_follow_from_the_records(committed: Opened) -> None:
     suite, records = committed
-    environments: list[Any] = [record.made.environment for record in records.values()]
-    made_with = {
-        (package, environment["packages"][package])
-        for environment in environments
-        for package in ("matplotlib", "seaborn", "pandas")
-    }
-    if made_with != {(package, version(package)) for package, _ in made_with}:
-        pytest.skip("plotting libraries of other versions than the records' draw other bytes")
+    pinned = (RESULTS.parent / "constraints.txt").read_text("utf-8").split()
+    if any(
+        f"{name}=={version(name)}" not in pinned for name in ("matplotlib", "seaborn", "pandas")
+    ):
+        pytest.skip("plotting libraries of other versions than the pinned ones draw other bytes")
     results = Results.of(suite, records)
     _, files = build_from(results)
     # With stale costs, each reader of the published records would wait for their simulation.

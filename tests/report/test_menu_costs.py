@@ -24,8 +24,8 @@ def report(finished, folder, bench, monkeypatch):
     """Write the report; return the outcome, the number of simulations, and the files."""
     monkeypatch.setattr(menu_costs, "MIN_ROUNDS", 0)
     calls = []
-    simulate = results.simulate
-    monkeypatch.setattr(results, "simulate", lambda *a: calls.append(a) or simulate(*a))
+    simulate = results.simulate_planned
+    monkeypatch.setattr(results, "simulate_planned", lambda *a: calls.append(a) or simulate(*a))
 
     def report(*options):
         calls.clear()

@@ -33,7 +33,7 @@ def network(monkeypatch):
         return Costs([network.tau * t for t in at], [spec.n_active * t for t in at])
 
     monkeypatch.setattr(results, "Network", Network)
-    monkeypatch.setattr(results, "simulate", simulate)
+    monkeypatch.setattr(results, "simulate_planned", simulate)
     return calls
 
 

@@ -11,6 +11,7 @@ from pages import ONE_FIGURE, Page, rows_of, shown
 
 from teleport_bench import Suite
 from teleport_bench.core.metrics import COSTS, METRICS, NOT_EVALUATED
+from teleport_bench.record.corrections import LATEST
 from teleport_bench.report.build import CLAIMS, build, terminal_summary
 from teleport_bench.report.items.tables import build_table
 from teleport_bench.report.results import Results
@@ -142,6 +143,8 @@ def every_metric(texts, make_record):
     metrics = [name for name in METRICS if name not in (*COSTS, *NOT_EVALUATED)]
     values = dict.fromkeys(metrics, 0.25)
     records = {r.spec.id: make_record(r.spec, **values) for r in suite.planned()}
+    for record in records.values():  # or their made-up bytes would be counted again
+        record.made.code["corrections"] = LATEST
     # by hand, since no single problem reports every metric
     spec = suite.spec.table[0].model_copy(update={"values": metrics, "pivot": None})
     return build_table(Results.of(suite, records), spec)
