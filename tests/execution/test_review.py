@@ -119,6 +119,7 @@ def test_rounds_that_other_code_could_pay_are_outdated_even_if_their_runs_are_cu
     share(1.0)
     assert " 3 of them new" in command(*RUN, "--set", f"rounds={rounds:.0f}", *ONLY_LAZY).err
     assert (tb.load_results(FOLDER).runs["outdated"] != "").sum() == 3
+    assert " 3 of them new" in command(*RUN).err
 
 
 @pytest.mark.parametrize("suite", [SUITE, TUNED], ids=["plain", "tuned"])
