@@ -52,9 +52,15 @@ def recount(spec: RunSpec, record: Record, curves: Curves, form: Form) -> dict[s
     return {"bytes_total": sent.tolist(), "bytes_per_node": (sent / spec.nodes).tolist()}
 
 
-def counted_like(record: Record, other: Record) -> Record:
-    """Return a record whose bytes are counted as those of another record of its run."""
-    spec, form, curves = RunSpec.model_validate(record.spec), counted_form(other), record.curves
-    if form == counted_form(record) or not depends_on_form(spec, curves):
+def counted_in(record: Record, form: Form) -> Record:
+    """Return a record whose bytes are counted again from round 0, in a form of the teleport."""
+    spec, curves = RunSpec.model_validate(record.spec), record.curves
+    if not depends_on_form(spec, curves):
         return record
     return record.model_copy(update={"curves": curves | recount(spec, record, curves, form)})
+
+
+def counted_like(record: Record, other: Record) -> Record:
+    """Return a record whose bytes are counted as those of another record of its run."""
+    form = counted_form(other)
+    return record if form == counted_form(record) else counted_in(record, form)

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from teleport_bench.analysis.recount import counted_like
 from teleport_bench.engine.fleet import Fleet
 from teleport_bench.record import Store, checkpoint, corrections
 from teleport_bench.record.corrections import Correction
@@ -73,7 +74,7 @@ def test_they_resume_and_end_like_an_uninterrupted_run(command, resume, bench):
     bench("run", "s.toml", "--plugin", "lazy.py", "--device", "cpu", "--out", "whole")
     records = Store(Path("results/s")).read()
     for whole in Store(Path("whole/s")).every():
-        for name, curve in whole.curves.items():
+        for name, curve in counted_like(whole, records[whole.id]).curves.items():
             assert records[whole.id].curves[name] == pytest.approx(curve, rel=2e-4)
 
 
