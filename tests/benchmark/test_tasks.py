@@ -149,7 +149,7 @@ def test_a_method_without_a_search_space_searches_the_schedules_of_the_baselines
     schedules = {key: dsgd[key] for key in dsgd if key.startswith("schedule.")}
     assert schedules
     assert schedules.items() <= bare.items()
-    assert "momentum" not in bare
+    assert bare.get("momentum") == dsgd.get("momentum")
 
 
 @pytest.mark.parametrize(("method", "contained"), CONTAINS.items())
