@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -210,9 +210,9 @@ def end_rounds_with(
     # The class is changed after its own constructor has run, so that it sees no method of ours.
     cls: type = type(optimizer)
     optimizer.__class__ = SGD if is_fused else _gossiping_class(cls)
-    assert isinstance(optimizer, EndsRounds)
-    optimizer._patch_step_function()
-    optimizer._attach(training, local_steps, gossip_state)
+    gossiping = cast("EndsRounds", optimizer)
+    gossiping._patch_step_function()
+    gossiping._attach(training, local_steps, gossip_state)
 
 
 def join_groups(

@@ -63,10 +63,9 @@ def test_replayed_and_captured_rounds_have_the_bits_of_plain_ones(name, compiled
 def test_the_momentum_is_a_second_vector_on_each_link_and_no_second_phase(name):
     latency_only = Network(form="simple", compute=0.0, latency=1.0, transmission=0.0)
     gossiped, usual = a_run(name), a_run(name, gossip_momentum=False)
-    extra = tb.run(gossiped).final("bytes_total") - tb.run(usual).final("bytes_total")
-    assert extra == ROUNDS * 2 * K * 4 * DIM
-    times = [simulate(spec, latency_only, [ROUNDS]).time[0] for spec in (gossiped, usual)]
-    assert times[0] == times[1]
+    more, less = (simulate(spec, latency_only, [ROUNDS]) for spec in (gossiped, usual))
+    assert more.total_bytes[0] - less.total_bytes[0] == ROUNDS * 2 * K * 4 * DIM
+    assert more.time[0] == less.time[0]
 
 
 def test_local_steps_keep_the_nodes_weights_in_the_gossiped_momentum():

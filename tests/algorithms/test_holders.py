@@ -71,8 +71,7 @@ def test_a_choice_by_sizes_is_the_same_in_any_fleet_and_is_simulated_without_dat
     monkeypatch.delattr(Learning, "shards")
     for record in together:
         assert (
-            tb.simulate(record, tb.Network(form="simple")).total_bytes.tolist()
-            == record.curves["bytes_total"]
+            tb.simulate(record, tb.Network()).total_bytes.tolist() == record.curves["bytes_total"]
         )
 
 

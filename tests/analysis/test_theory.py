@@ -341,7 +341,7 @@ def test_the_command_prints_tables_and_writes_them(
         TheorySpec(nodes=[4], rounds=[10, 100], zeta2=0.5, topologies=["ring", "star"])
     )
     place = tmp_path / "theory"
-    written = {p.relative_to(place).as_posix() for p in place.rglob("*") if p.is_file()}
+    written = {p.relative_to(place).as_posix() for p in place.rglob("[!.]*") if p.is_file()}
     assert written == set(files)
     for name, content in files.items():
         assert (place / name).read_bytes() == content, name

@@ -83,7 +83,7 @@ def test_commands_never_rename_or_remove_an_open_file(
     assert [outcome.err for outcome in outcomes if outcome.code] == []
     assert refusals == []
     assert len(tb.load_results(folder).records) == 12
-    assert [path.name for path in folder.rglob(".*")] == [".lock"]
+    assert {path.name for path in folder.rglob(".*")} == {".lock", ".written.json", ".written.lock"}
 
 
 @needs_linux
