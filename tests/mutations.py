@@ -56,7 +56,7 @@ DRAWS = "teleport_bench/engine/draws.py"
 EQUATIONS = (
     "algorithms/test_algorithms.py::test_the_main_methods_follow_their_equations_in_later_blocks"
 )
-NODES = "kernels/test_nodes.py::test_it_equals_plain_torch"
+NODES = "kernels/test_one_model.py::test_it_equals_plain_torch"
 MUTATIONS = [
     Mutation(
         "a graph repeats its first matrix",
