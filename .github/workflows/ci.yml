@@ -31,7 +31,7 @@ jobs:
         run: sed -i "s/^torch==.*/torch==${{ matrix.torch }}/" constraints.txt
       # the first comparison in short, which fails if the C++ was not compiled
       - run: >-
-          python make.py --pinned bench --compile on --set lr=0.1
+          python make.py --pinned bench --compile on --set "tune.lr=[0.1]"
           --set "grid.seed=[0]" --set "grid.nodes=[16]"
       - if: matrix.torch == 'pinned'
         run: python make.py --pinned test

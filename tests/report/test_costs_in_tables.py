@@ -226,7 +226,7 @@ def test_a_verdict_across_faults_names_those_of_both_sides(make_record):
     methods = [A, B | {"grid": {"message_loss": [0.1, 0.5]}}]
     results = results_of(make_record, methods, {"difference": ["A", "B"]}, score=gap_of_method)
     heading, *lines = table_of(results).headline.splitlines()
-    assert heading == "A with message loss = 0 against B with message loss = 0.1 or 0.5:"
+    assert heading == "A with lost = 0 against B with lost = 0.1 or 0.5:"
     assert len(lines) == 2
 
 

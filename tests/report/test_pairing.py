@@ -260,7 +260,7 @@ def test_methods_without_a_pair_get_a_warning_and_no_verdict(results):
     methods = [A | {"nodes": 6}, B | {"grid": {"nodes": [4, 8]}}]
     data = results(methods)
     table = table_of(data)
-    assert "no difference between A and B" in warnings_on(data.suite, [table])[0]
+    assert "A cannot be compared with B" in warnings_on(data.suite, [table])[0]
     assert not any("paired" in note for note in table.notes)
     assert table.headline.startswith("A against B: not compared")
 
