@@ -259,7 +259,7 @@ def test_earlier_records_are_marked_if_their_machines_were_wrong(steps, network,
     [
         {},
         {"compute": 0.1, "transmission": 0.1, "latency": 0},
-        {"latency": 0.01, "upload": 1e4, "download": 2e4, "overhead": 1e-3},
+        {"compute": 0.1, "latency": 0.01, "upload": 1e4, "download": 2e4, "overhead": 1e-3},
     ],
 )
 def test_equal_machines_share_the_choice_of_an_all_reduce(machines, active, monkeypatch):

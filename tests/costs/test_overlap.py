@@ -144,7 +144,8 @@ def random_network(random):
 
 def every_method():
     for entry in tb.ALGORITHMS:
-        if not entry.name.startswith("ad_psgd"):  # which do not wait for slow machines
+        # the rounds of ad_psgd are refused on slow machines
+        if not entry.component.asynchronous and entry.name != "ad_psgd":
             settings = {"active": 4} if entry.component.partial_participation else {}
             settings |= {"algorithm": entry.name, "momentum": 0.5 * entry.component.momentum}
             yield pytest.param(settings, id=entry.name)

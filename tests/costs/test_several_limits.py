@@ -115,8 +115,10 @@ def test_mistakes_come_with_a_remedy(rounds, message):
 def test_the_cost_of_a_target_needs_a_single_limit():
     method = METHODS[0] | {"stop": {"metric": "objective_gap", "value": 0.1}}
     tune = {"seeds": [9], "metric": "rounds_to_target", "lr": [0.1, 0.2]}
+    source = a_source(method=method, tune=tune)
+    del source["run"]["lr"]
     with pytest.raises(tb.UserError, match="several limits: keep one"):
-        plan(a_source(method=method, tune=tune))
+        plan(source)
 
 
 def test_the_limit_follows_the_choice_of_tuning():

@@ -6,7 +6,6 @@ import pytest
 
 import teleport_bench as tb
 from teleport_bench.data import load
-from teleport_bench.record import Store
 
 pytestmark = pytest.mark.usefixtures("root")
 
@@ -43,7 +42,8 @@ def project(folder, source, n_rows):
 
 
 def n_training_rows(folder):
-    (record,) = Store(folder).read().values()
+    results = tb.load_results(folder)
+    (record,) = (results.records[run_id] for run_id in results.runs.index)
     return record.problem["data"]["train"]
 
 
