@@ -81,7 +81,9 @@ def as_simulated(together, spec, size):
     np.testing.assert_equal(outcome.curves, expected.curves)
     torch.testing.assert_close(result.models, fleet.models(rows=True), rtol=0, atol=0)
     assert outcome.calls == expected.calls
-    return result.network.bytes_sent, expected.curves["bytes_total"][-1]
+    (account,) = fleet.recorder.tally.accounts  # these nodes teleport in two hops
+    *_, counted = account.totals(0, spec.rounds, fused=False).sum(0)
+    return result.network.bytes_sent, counted
 
 
 def keeping_an_anchor(when):

@@ -30,7 +30,9 @@ def report(finished, folder, bench, monkeypatch):
     def report(*options):
         calls.clear()
         done = bench("report", finished / "suite.toml", "--out", folder.parent, *options)
-        paths = (path for path in folder.rglob("*") if path.suffix in (".html", ".csv", ".json"))
+        paths = (
+            path for path in folder.rglob("[!.]*") if path.suffix in (".html", ".csv", ".json")
+        )
         return done, len(calls), {path.name: path.read_bytes() for path in paths}
 
     return report

@@ -49,8 +49,8 @@ def test_a_table_is_called_by_its_source(folder, other, titles):
     assert "= none" not in (tables / "step-sizes.md").read_text("utf-8")
 
 
-def test_a_single_file_is_not_looked_for_on_the_hub(folder):
+def test_a_single_file_is_a_source(folder):
     (folder / "sensors/all.csv").rename(folder / "all.csv")
     own = {"name": "table", "source": "all.csv", "target": "kind"}
-    with pytest.raises(tb.UserError, match=r'is a file.*source = "all"'):
-        tb.run_suite(suite_on(own), out=folder / "out", progress=False)
+    results = tb.run_suite(suite_on(own), out=folder / "out", progress=False)
+    assert {record.status for record in results.records.values()} == {"finished"}

@@ -129,7 +129,7 @@ def test_every_built_in_method_declares_a_space_whose_trials_are_valid(name):
     assert len(tb.Suite.from_source("valid", source).tuning) == 8
 
 
-def test_without_a_space_only_the_step_size_is_searched():
+def test_without_a_space_the_settings_that_the_step_uses_are_searched():
     @tb.ALGORITHMS.register("plain")
     class Plain(tb.Algorithm):
         label = "Plain"
@@ -141,7 +141,8 @@ def test_without_a_space_only_the_step_size_is_searched():
     trials = [run.spec for run in suite_of("plain").tuning]
     assert len({spec.lr for spec in trials}) == 8
     assert {(spec.momentum, spec.topology["name"]) for spec in trials} == {
-        (0, "one_peer_exponential")
+        (0, "one_peer_exponential"),
+        (0, "ring"),
     }
 
 
@@ -291,9 +292,9 @@ def test_shards_reach_the_same_runs_as_one_process(write, run, bench, tmp_path):
     assert all(f"{job}.sh" in scripts for job in ("tuning", "tuning-2", "tuning-3", "reported"))
 
 
-def test_a_setting_that_changes_the_problem_gives_a_warning():
-    suite = suite_of("dsgd", **{"problem.sigma2": [0.0, 1.0]})
-    assert ["problem.sigma2" in text for text in suite.tuning_warnings] == [True]
+def test_a_setting_that_changes_the_problem_is_refused():
+    with pytest.raises(tb.UserError, match=r"problem.sigma2 cannot be tuned.*list it in \[grid\]"):
+        suite_of("dsgd", **{"problem.sigma2": [0.0, 1.0]})
 
 
 @pytest.mark.parametrize(
