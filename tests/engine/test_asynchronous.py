@@ -363,10 +363,10 @@ def test_a_budget_and_evaluations_in_seconds(method):
         assert before <= seconds * (1 + 1e-9) < after
 
 
-def test_the_earlier_ad_psgd_warns_that_it_waits():
+def test_the_earlier_ad_psgd_is_refused_where_it_would_wait():
     run = spec("ad_psgd", network=None)
     for slow in (SLOW, {"compute": [1, 2] * 4}):
-        with pytest.warns(RuntimeWarning, match="use ad_psgd_async"):
+        with pytest.raises(UserError, match="use ad_psgd_async"):
             tb.simulate(run, tb.Network(**slow))
     tb.simulate(run, tb.Network(compute=2))
 
@@ -397,8 +397,8 @@ def test_a_suite_knows_that_these_runs_depend_on_its_network():
     ids = [{run.spec.id for run in suite.planned()} for suite in suites]
     assert len(ids[0] & ids[1]) == 2  # those of D-SGD
     assert not any("no effect" in note for note in suites[0].notes())
-    earlier = tb.Suite.from_source("slow", SUITE | {"method": [{"algorithm": "ad_psgd"}]})
-    assert any("use ad_psgd_async" in note for note in earlier.notes())
+    with pytest.raises(UserError, match="use ad_psgd_async"):
+        tb.Suite.from_source("slow", SUITE | {"method": [{"algorithm": "ad_psgd"}]})
 
 
 def test_a_table_cannot_give_them_another_network():

@@ -22,6 +22,7 @@ def network(monkeypatch):
         preferred: dict = {"name": "ring"}
         tau: float = 1.0
         links: None = None
+        form: str = "fused"
 
     class Costs:
         def __init__(self, time, busiest_bytes):
