@@ -162,7 +162,7 @@ def test_a_wrong_result_is_kept_with_the_machine_and_not_timed(bench, tmp_path, 
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     case = "--shape", "4x1000", "--topology", "ring", "--op", "gossip_mix"
     done = bench("kernels", *case, "--device", "cpu", "--out", tmp_path)
-    (path,) = tmp_path.glob("kernels/*-partial/*")
+    (path,) = tmp_path.glob("kernels/*-partial/[!.]*")
     assert (done.code, str(path) in done.err) == (1, True)
     machine, failure, *_ = map(json.loads, path.read_text().splitlines())
     assert machine["machine"]["torch"] == torch.__version__

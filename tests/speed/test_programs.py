@@ -32,6 +32,7 @@ PROGRAMS = {
     "studies/tasks.py": (["seeds", "quadratic"], "quadratic"),
     "studies/threads.py": (["--cases=2", "--turns=1"], "torch"),
     "studies/traffic.py": (["lenet"], "operations"),
+    "studies/tuning_luck.py": (["quadratic"], "quadratic"),
 }
 """The arguments of each program, and words of its output."""
 PACKAGES = {"peers/convex_peers.py": "decent_bench", "peers/jax_peer.py": "jax"}
