@@ -218,6 +218,12 @@ def test_the_readme_s_table_follows_from_the_raw_records(method):
     gradients, sent = (
         runs[f"curves.{name}"].str[-1].mean() for name in ("gradients", "bytes_total")
     )
+    graph, algorithm, k, *_ = method
+    if algorithm == "teleportation":
+        # The records count two hops: the gossip, and the move of a model and its momentum. In one
+        # hop, a message is free if its receiver moves to its sender's node, one of 256.
+        messages = k.bit_length() - 1 if graph == "exponential" else 1
+        sent *= 1 - messages / 256 / (messages + 2 * 255 / 256)
     cell = f"{accuracy.mean():.1f} ± {accuracy.std(ddof=1):.1f}"
     assert has_row(README, cell, f"{gradients:,.0f}", f"{sent / 1e9:,.0f}")
 
