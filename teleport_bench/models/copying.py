@@ -47,8 +47,6 @@ def copy_of(module: nn.Module, *, share_frozen: bool = False) -> nn.Module:
             copies[id(tensor)] = tensor.detach().clone()
     parts = {id(part) for part in (*module.modules(), *_tensors(module))}
     functions = [function for function in _functions(module) if _refers_to(function, parts)]
-    for function in functions:  # before the module, which contains them
-        copies[id(function)] = _copy_with_closure(function, parts)
     try:
         result = copy.deepcopy(module, copies)
     except Exception as error:  # a class may raise any error when it is copied
@@ -56,11 +54,17 @@ def copy_of(module: nn.Module, *, share_frozen: bool = False) -> nn.Module:
             f"the module {type(module).__name__} cannot be copied ({first_line(error)}): pass a "
             "function that creates a new module, with new layers"
         ) from error
-    for function in functions:
-        _redirect(copies[id(function)], {part: copies[part] for part in parts & copies.keys()})
+    # `copy.deepcopy` keeps each function, whatever its memo says
+    redirected = {function: _copy_with_closure(function, parts) for function in functions}
+    for function in redirected.values():
+        _redirect(function, {part: copies[part] for part in parts & copies.keys()})
+    for layer in result.modules():
+        _replace_functions(vars(layer), redirected)
     for original, parameter in zip(module.parameters(), result.parameters(), strict=True):
         if hooks := hooks_of(original):
-            register_hooks(parameter, copy.deepcopy(hooks, copies))
+            hooks = copy.deepcopy(hooks, copies)
+            _replace_functions(hooks, redirected)
+            register_hooks(parameter, hooks)
     switch_off_hub_kernels(result)
     return result
 
@@ -142,6 +146,18 @@ def _functions(module: nn.Module) -> set[FunctionType]:
         values = list(itertools.chain.from_iterable(members))
     values += [member for value in values if isinstance(value, list) for member in value]
     return {value for value in values if isinstance(value, FunctionType)}
+
+
+def _replace_functions(
+    container: Any, copies: dict[FunctionType, FunctionType], depth: int = 2
+) -> None:
+    """Replace functions by their copies in a dict or list, and in those nested so deep in it."""
+    for key in list(container) if isinstance(container, dict) else range(len(container)):
+        value = container[key]
+        if isinstance(value, FunctionType) and value in copies:
+            container[key] = copies[value]
+        elif depth and isinstance(value, dict | list):
+            _replace_functions(value, copies, depth - 1)
 
 
 def _content(cell: CellType) -> Any:
