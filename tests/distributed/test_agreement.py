@@ -173,7 +173,10 @@ def test_launch_refuses_a_machine_with_other_data_weights_and_imports(tmp_path):
         for process in processes:
             process.kill()
     assert [process.returncode for process in processes] == [2, 2], errors
-    things = "the module helper; the file weights.pt .*; the data; the model's frozen or pretrained"
+    things = (
+        r"the module helper; the file weights\.pt \(\w+ there, \w+ in process 0\); the data; "
+        "the model's frozen or pretrained weights"
+    )
     for error in errors:
         assert re.search(rf"process 1 on {HOST} differs from process 0 .* in {things}", error), (
             error
