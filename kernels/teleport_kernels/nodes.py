@@ -201,7 +201,7 @@ class Nodes(nn.Module):
 
         It replaces `loss(module(inputs[a]), targets[a]).backward()` for each row a. Dropout draws
         for each node, and each BatchNorm has its own statistics. Only the hooks and plain
-        attributes of the first module are used, and hooks on parameters are not.
+        attributes of the first module are used.
 
         Args:
             loss: A function from the output and the targets of one node to its loss.
@@ -213,7 +213,8 @@ class Nodes(nn.Module):
             The k losses, without gradient.
 
         Raises:
-            ValueError: If a tensor has not k rows, or `vmap` cannot batch the module.
+            ValueError: If a tensor has not k rows, a parameter has a hook, or `vmap` cannot batch
+                the module.
 
         Example:
             >>> nodes = tk.Nodes(torch.nn.Linear(3, 2), 8, "ring")

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from torch import nn
 
-from teleport_bench.core.parameter_hooks import hooks_of
+from teleport_kernels.modules.parameter_hooks import hooks_of
 
 _GRADIENT_HOOKS = ("_backward_pre_hooks", "_backward_hooks")
 _HOOKS = ("_forward_pre_hooks", "_forward_hooks", *_GRADIENT_HOOKS)

@@ -14,6 +14,7 @@ from torch.utils._pytree import tree_leaves
 
 from teleport_kernels.modules.binding import Layout
 from teleport_kernels.modules.copies import is_compiled
+from teleport_kernels.modules.parameter_hooks import hooks_of
 from teleport_kernels.tensors import has_memory, shown
 
 type Slot = tuple[dict[str, Any], str]
@@ -98,7 +99,8 @@ class BatchedPass:
                 losses, assigned = batched(self._stacks, buffers, inputs, targets)
             for stack in trained:
                 stack.grad = None
-            torch.autograd.backward(losses, torch.ones_like(losses))
+            with self._first_module_spared():
+                torch.autograd.backward(losses, torch.ones_like(losses))
 
         with torch.no_grad():
             for i, values in (
@@ -126,6 +128,8 @@ class BatchedPass:
                         f"{name} must be tensors of the shape ({self._k}, batch, ...), got {got}: "
                         "stack the batches of the nodes in nodes.active"
                     )
+        if any(map(hooks_of, self.layout.watches[0].bound)):
+            raise ValueError(f"a batched pass cannot call the hooks of parameters: {LOOP}")
         modes = list(map(_training, self.layout.whole.layers))
         if modes != modes[: len(self._layers)] * self._k:
             raise ValueError(
@@ -169,6 +173,26 @@ class BatchedPass:
                 f"the batched pass failed ({reason}): if torch.func.vmap cannot batch this module "
                 f"or loss, {LOOP}"
             ) from error
+
+    @contextlib.contextmanager
+    def _first_module_spared(self) -> Iterator[None]:
+        """Refuse a pass that reaches a parameter of the first module, and not the stack of all."""
+        parameters = self.layout.watches[0].bound
+        earlier = [p.grad for p in parameters]
+        for p in parameters:
+            p.grad = None
+        try:
+            yield
+            reached = [p for p in parameters if p.grad is not None]
+        finally:
+            for p, grad in zip(parameters, earlier, strict=True):
+                p.grad = grad
+        if reached:
+            name = next(name for name, p in self._model.named_parameters() if p is reached[0])
+            raise ValueError(
+                f'the module or the loss keeps "{name}" in a variable or list of its own, so all '
+                f"nodes would use that of the first: read it from its layer, or {LOOP}"
+            )
 
     @contextlib.contextmanager
     def _attributes_kept(self) -> Iterator[None]:
