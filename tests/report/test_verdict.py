@@ -56,7 +56,7 @@ def test_a_pair_that_meets_in_a_part_of_the_table_names_that_part(results, own_g
     assert table_of(data).headline.splitlines()[:4] == [*VERDICT.splitlines(), heading]
 
 
-def test_the_terminal_and_the_page_begin_with_the_first_table_that_has_a_difference(results):
+def test_the_terminal_ends_and_the_page_begins_with_the_first_table_with_a_difference(results):
     plain = {"name": "plain", "values": ["consensus"]}
     claim = CLAIM | {"metric": "test_accuracy"}
     data = results(grid=GRID, score=accuracy, run=LEARNING, table=ACCURACY, claim=[claim])
@@ -64,9 +64,10 @@ def test_the_terminal_and_the_page_begin_with_the_first_table_that_has_a_differe
     data = dataclasses.replace(data, suite=type(data.suite).from_source("t", source))
     tables, files = build_from(data)
     lines = result_sentence(tables).splitlines()
-    assert lines[:3] == VERDICT.splitlines()
-    assert lines[3].endswith("A wins (test accuracy, mean model).")
-    assert "\n".join(lines[:3]) in "\n".join(terminal_summary("T", tables, 200))
+    assert lines[0] == "Tested besides the main comparison:"
+    assert lines[1].endswith("A wins (test accuracy, mean model).")
+    assert lines[2:] == ["", *VERDICT.splitlines()]
+    assert terminal_summary("T", tables, 200)[-7:] == [*lines, ""]
     page = " ".join("".join(Page(files["index.html"].decode()).texts).split())
     top, _, below = page.partition(" ".join(VERDICT.split()))
     assert "A wins" not in top + below[:200]  # the claim only comes after the tables
