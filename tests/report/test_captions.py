@@ -4,7 +4,7 @@ import pickle
 import re
 
 import pytest
-from compared import GAP, results_of, table_of
+from compared import GAP, B, results_of, table_of
 
 from teleport_bench.report.build import terminal_summary
 from teleport_bench.report.notes import Audience, Limit, Note
@@ -74,3 +74,29 @@ def test_each_note_reaches_its_audience():
     assert "% Some advice." in table.latex()
     assert "advice" not in table.markdown()
     assert "One limit. Another limit." in terminal_summary("T", [table], 80)
+
+
+GOSSIPED = {"algorithm": {"name": "dsgd", "gossip_momentum": True}}
+
+
+@pytest.mark.parametrize(
+    ("label", "keys", "note"),
+    [
+        ("gossiped momentum", GOSSIPED, None),
+        ("mine", GOSSIPED, "gossip momentum = True for mine, and gossip momentum = False for B"),
+        (
+            "no gossip momentum",
+            GOSSIPED,
+            "gossip momentum = True for no gossip momentum, and gossip momentum = False for B",
+        ),
+        ("no momentum", {"momentum": 0.0}, "momentum β = 0.9 for B"),
+        ("momentum 0.5", {"momentum": 0.5}, "momentum β = 0.9 for B"),
+        ("One-peer exponential", {"topology": "one_peer_exponential"}, "graph = ring for B"),
+    ],
+)
+def test_a_note_leaves_out_what_the_labels_say(make_record, label, keys, note):
+    plain = B | {"momentum": 0.9}
+    methods = [plain | keys | {"label": label}, plain]
+    table = table_of(results_of(make_record, methods, {"difference": [label, "B"]}))
+    uses = [text for text in table.notes if text.startswith("We use")]
+    assert uses == ([f"We use {note}."] if note else [])

@@ -10,7 +10,7 @@ from teleport_bench.core.dotted_keys import is_part
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.metrics import SETTINGS
 from teleport_bench.core.registry import ALGORITHMS
-from teleport_bench.report.layout import Titles
+from teleport_bench.report.layout import Titles, base_graph_title
 from teleport_bench.report.notes import Limit
 from teleport_bench.report.results import ReportedRun, chosen_value, grouped
 from teleport_bench.report.table import heading_of, in_prose, listed
@@ -25,6 +25,7 @@ NOT_NAMED = ("algorithm.name", "seed", "share", "active")
 """The label stands for the algorithm, seeds are paired, and k is named for every method."""
 
 TUNED = "tuned"
+NEGATION = r"\b(?:no|not|without|non)[ -]"
 MAX_VALUE = 60  # characters of a value, which may be a list of edges
 
 
@@ -48,11 +49,18 @@ def note_on_settings(
     titles = Titles(runs)
     values: dict[str, dict[str, dict[str, None]]] = {run.method: {} for run in runs}
     for comparison in comparisons:
-        for run, key, value in _differences(comparison):
-            title = textwrap.shorten(titles.of(key, value), MAX_VALUE, placeholder=" ..")
-            is_in_label = _is_in_label(rename.get(run.label, run.label), value, title)
-            if not (is_in_label or is_shown(run, key)):
-                values[run.label].setdefault(key, {})[title] = None
+        for key, sides in _differences(comparison):
+            unsaid = []
+            for run, value in sides:
+                title = textwrap.shorten(titles.of(key, value), MAX_VALUE, placeholder=" ..")
+                if not _is_in_label(rename.get(run.label, run.label), key, value, title):
+                    unsaid.append((run, title))
+            # If one label says that a switch is on or off, the other method has the opposite.
+            if len(unsaid) < len(sides) and all(isinstance(value, bool) for _, value in sides):
+                continue
+            for run, title in unsaid:
+                if not is_shown(run, key):
+                    values[run.label].setdefault(key, {})[title] = None
 
     users: dict[str, list[str]] = {}  # the methods, by equation
     for method, of_method in grouped(runs, lambda run: run.method).items():
@@ -73,8 +81,8 @@ def note_on_settings(
     return [Limit(f"We use {', and '.join(filter(None, [', '.join(uses[:-1]), uses[-1]]))}.")]
 
 
-def _differences(comparison: Comparison) -> Iterator[tuple[PlannedRun, str, Scalar]]:
-    """Yield each run of a pair with the key and its value of each setting in which they differ."""
+def _differences(comparison: Comparison) -> Iterator[tuple[str, list[tuple[PlannedRun, Scalar]]]]:
+    """Yield the key of each setting in which a pair differs, and each run with its value."""
     a, b = comparison.method, comparison.baseline
     keys = [*comparison.differs, *sorted(a.roles.tuned ^ b.roles.tuned)]
     keys = [key for key in keys if not any(is_part(key, other) for other in NOT_NAMED)]
@@ -86,7 +94,7 @@ def _differences(comparison: Comparison) -> Iterator[tuple[PlannedRun, str, Scal
         is_alone = len(sides) == 1 and _goes_without_saying(key, *sides[0])
         is_usual = key == "eval_every" and all(map(_is_evaluated_as_usual, (a, b)))
         if not (is_alone or is_usual or all(value == TUNED for _, value in sides)):
-            yield from ((run, key, value) for run, value in sides)
+            yield key, sides
 
 
 def _value_in(run: PlannedRun, key: str) -> Scalar | None:
@@ -117,11 +125,25 @@ def _is_evaluated_as_usual(run: PlannedRun) -> bool:
     return run.spec.eval_every == usual_eval_every(run.spec.rounds)
 
 
-def _is_in_label(label: str, value: Scalar, title: str) -> bool:
-    """Tell whether a label has a name as a word, or a number after an equals sign."""
-    before = r"(?<![\w-])" if isinstance(value, str) else "= ?"
-    name = re.escape(title.partition(" (")[0]).replace("_", "[_ ]")  # without its options
-    return bool(re.search(rf"{before}{name}(?![\w.-])", label, re.IGNORECASE))
+def _is_in_label(label: str, key: str, value: Scalar, title: str) -> bool:
+    """Tell whether a label says a value, as "ring", "β = 0.9", "4 steps" or "no momentum" do."""
+
+    def says(pattern: str) -> bool:
+        return bool(re.search(pattern, label, re.IGNORECASE))
+
+    words = [*map(re.escape, key.rpartition(".")[2].split("_"))]
+    name = "[ _-]".join(rf"{word}(?:p?ed|ing)?" for word in words) + r"\b"  # "gossiped momentum"
+    if says(NEGATION + name):
+        return not value
+    if isinstance(value, bool) and says(rf"\b{name}(?! ?=)"):
+        return value
+    if key == f"{GRAPH}.degree" and isinstance(value, int) and base_graph_title(value) in label:
+        return True
+    text = re.escape(title.partition(" (")[0]).replace("_", "[_ -]")  # without its options
+    if isinstance(value, str):
+        return says(rf"(?<![\w-]){text}(?![\w.-])")
+    counted = "|".join([name, words[-1]])
+    return says(rf"= ?{text}(?![\w.-])|(?<![\w.-]){text} (?:{counted})|\b{name} {text}(?![\w.-])")
 
 
 def _equation(key: str, values: Sequence[str]) -> str:
