@@ -19,13 +19,20 @@ quoting can be undone.
 """
 
 
-def to_csv(header: Sequence[str], rows: Iterable[Iterable[object]]) -> bytes:
+_BASE_GRAPH = re.compile(r"(?<![^\W_])base \(degree (\d+)\)")
+"""How records and data frames name the graph that a suite calls "base-2"."""
+
+
+def to_csv(
+    header: Sequence[str], rows: Iterable[Iterable[object]], *, names_graphs: bool = True
+) -> bytes:
     """Return the content of a CSV file, in UTF-8 and with LF as its line end.
 
     Args:
         header: The names of the columns.
         rows: Their cells. None is an empty cell, and a number has all its digits. A string that a
             spreadsheet would read as a formula gets an apostrophe before it.
+        names_graphs: Whether to write "base-2", as a suite does, in place of "base (degree 1)".
 
     Returns:
         The bytes of the file.
@@ -33,7 +40,8 @@ def to_csv(header: Sequence[str], rows: Iterable[Iterable[object]]) -> bytes:
     text = io.StringIO(newline="")
     writer = csv.writer(text, lineterminator="\n")
     for row in (header, *rows):
-        writer.writerow([f"'{cell}" if _is_formula(cell) else cell for cell in row])
+        cells = map(_with_graph_names, row) if names_graphs else row
+        writer.writerow([f"'{cell}" if _is_formula(cell) else cell for cell in cells])
     return text.getvalue().encode("utf-8")
 
 
@@ -70,6 +78,12 @@ def with_columns(content: bytes, columns: Mapping[str, str]) -> bytes:
     quoted = csv.reader(io.StringIO(content.decode("utf-8"), newline=""))
     header, *rows = ([_remove_formula_guard(cell) for cell in row] for row in quoted)
     return to_csv([*header, *columns], ([*row, *columns.values()] for row in rows))
+
+
+def _with_graph_names(cell: object) -> object:
+    if not isinstance(cell, str):
+        return cell
+    return _BASE_GRAPH.sub(lambda match: f"base-{int(match[1]) + 1}", cell)
 
 
 def _is_formula(cell: object) -> bool:

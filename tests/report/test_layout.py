@@ -18,7 +18,7 @@ from teleport_bench.report.items.panels import arrange, lines_of
 from teleport_bench.report.items.tables import build_table
 from teleport_bench.report.layout import Titles
 from teleport_bench.report.loaded_results import LoadedResults
-from teleport_bench.report.results import Results
+from teleport_bench.report.results import Results, csv_of
 from teleport_bench.suite.settings import order
 
 GRAPHS = {"ring": 1, "exponential": 2, "base": 3, "complete": 4}
@@ -95,6 +95,15 @@ def test_one_setting_of_rows_keeps_the_layout_of_earlier_releases(results):
     assert table.csv().splitlines()[0].startswith("method,topology,objective_gap_nodes4_mean,")
     assert [row[1] for row in table.rows[:3]] == ["base (degree 1)", "exponential", "ring"]
     assert "| Base-2 |" in " ".join(table.markdown().split())
+
+
+def test_csv_files_call_a_base_graph_as_a_suite_does_and_frames_as_before(results):
+    data = results(gap, table=[TABLE | {"rows": ["nodes"], "pivot": ["topology"]}])
+    table = build_table(data, data.suite.spec.table[0])
+    for content in (table.csv(), csv_of(data).decode()):
+        assert "base-2" in content
+        assert "base (degree" not in content
+    assert "objective_gap_topology_base (degree 1)_mean" in table.to_frame()
 
 
 def test_lists_give_blocks_and_headings_in_their_order(results):

@@ -67,6 +67,19 @@ def test_a_table_too_wide_for_a_terminal_has_a_part_for_each_metric():
     assert [text.strip() for text in re.findall(r">([^<]*)</th>", below)] == short
 
 
+@pytest.mark.parametrize(("n_results", "n_parts"), [(3, 1), (6, 3)])
+def test_a_long_label_is_wrapped_so_that_a_table_stays_a_table(n_results, n_parts):
+    long = "TELEPORTATION (gossiped momentum) minus best D-SGD"
+    heads = ["graph", "method", *(f"n = {n}" for n in range(n_results))]
+    rows = [["Base-2", name, *["−91.2 ± 10.4"] * n_results] for name in ("D-SGD", long)]
+    parts = Table("t", "", heads, heads, rows, texts=(0, 1), blocks=1).terminal(80).split("\n\n")
+    assert len(parts) == n_parts
+    for part in parts:
+        _, rule, first, second, rest = part.splitlines()
+        assert len(rule) == len(first) == len(second) <= 80
+        assert f"{second.partition('−')[0].strip()} {rest.strip()}" == long
+
+
 WRITTEN = [
     "TELEPORTATION <k=4>",
     "**a** [x](y) <!-- x -->",
