@@ -38,8 +38,8 @@ def failure(error: OSError | subprocess.CalledProcessError) -> str:
     """Return a message with the reason why the C++ was not compiled, and the consequences."""
     build = importlib.import_module("teleport_kernels.build")
     return (
-        "The C++ is missing, so rounds run in torch, mostly two to ten times slower. "
-        f"Reason: {build.describe_failure(error)}"
+        "The C++ is missing, so rounds run in torch, several times slower, and tens of times for "
+        f"tiny models. Reason: {build.describe_failure(error)}"
     )
 
 

@@ -8,6 +8,7 @@ import runpy
 import tomllib
 from pathlib import Path
 
+import matplotlib.pyplot as plt
 import pandas as pd
 import pytest
 import torch
@@ -17,30 +18,33 @@ import teleport_bench as tb
 
 ROOT = Path(__file__).parents[1]
 README = (ROOT / "README.md").read_text("utf-8")
-PAPER = "results/paper/README.md"
+PAPER, SPEED = "results/paper/README.md", "docs/results/speed.md"
 
 MACHINE = "intel-r-xeon-r-processor-2-00ghz-1-thread"  # of the rounds in docs/results/speed.md
 OF_KERNELS = "amd-epyc-1-thread", "amd-epyc-2-threads"
 
 
-def blocks(language: str) -> list[str]:
-    return re.findall(rf"```{language}\n(.*?)```", README, re.DOTALL)
+def blocks(language: str, page: str = README) -> list[str]:
+    return re.findall(rf"```{language}\n(.*?)```", page, re.DOTALL)
 
 
-def test_the_python_example_prints_what_the_readme_says(capsys: pytest.CaptureFixture[str]) -> None:
-    _, _, example = blocks("python")
-    exec(compile(example, "README.md", "exec"), {})
+def test_the_python_example_prints_what_the_guide_says(capsys: pytest.CaptureFixture[str]) -> None:
+    guide = (ROOT / "docs/guides/run.md").read_text("utf-8")
+    example = blocks("python", guide)[0]
+    names: dict = {}
+    exec(compile(example, "run.md", "exec"), names)
+    plt.close(names["axes"].figure)
     lines = capsys.readouterr().out.splitlines()
     assert [line.split()[0] for line in lines] == ["dsgd", "teleportation"]
-    printed = re.findall(r"([\d.]+) %", README.partition(example)[2])[:2]
+    printed = re.findall(r"([\d.]+) %", guide.partition(example)[2])[:2]
     assert float(printed[0]) + 5 < float(printed[1])
     for line, number in zip(lines, printed, strict=True):
-        # the README has two digits, and processors round differently
+        # the guide has two digits, and processors round differently
         assert abs(float(line.split()[1]) - float(number)) < 1.5
 
 
 def test_the_example_of_the_kernels_is_a_round_of_teleportation() -> None:
-    example, _, _ = blocks("python")
+    _, example = blocks("python")
     names: dict = {}
     torch.manual_seed(0)
     exec(compile(example, "README.md", "exec"), names)
@@ -51,7 +55,7 @@ def test_the_example_of_the_kernels_is_a_round_of_teleportation() -> None:
 @pytest.mark.slow
 def test_the_own_method_is_ranked_by_the_command_below_it(bench, tmp_path, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
-    _, plugin, _ = blocks("python")
+    plugin, _ = blocks("python")
     Path(plugin.splitlines()[0].removeprefix("# ")).write_text(plugin)
     (command,) = (block for block in blocks("sh") if "--plugin" in block)
     outcome = bench(*command.split()[1:])
@@ -62,19 +66,51 @@ def test_the_own_method_is_ranked_by_the_command_below_it(bench, tmp_path, monke
 
 def test_commands_that_write_new_results_keep_them_apart_and_none_wraps() -> None:
     commands = re.findall(r"teleport-bench (?:run|rank|kernels) [^`#\n]*", README)
-    assert len(commands) >= 6
+    assert len(commands) >= 4
     assert [each for each in commands if "--out out" not in each and "--check" not in each] == []
     assert max(len(line) for block in blocks("sh") for line in block.splitlines()) <= 80
 
 
 def test_the_suite_runs_and_its_step_sizes_are_enough(tmp_path: Path) -> None:
-    (suite,) = blocks("toml")
+    (suite,) = blocks("toml", (ROOT / "docs/tutorial.md").read_text("utf-8"))
     source = tomllib.loads(suite)
     runs = tb.run_suite(source, out=tmp_path).runs
     assert len(runs) == 2 * 2 * 2 * 2 * 3
     assert runs["lr"].between(*source["tune"]["lr"][::3], inclusive="neither").all()
     assert any(tmp_path.rglob("*.tex"))
     assert any(tmp_path.rglob("*.svg"))
+
+
+@pytest.mark.slow
+def test_the_first_comparison_prints_and_writes_what_the_readme_says(bench, tmp_path: Path) -> None:
+    outcome = bench("run", "versus/quick", "--device", "cpu", "--out", tmp_path / "out")
+    assert outcome.code == 0, outcome.err
+    heading, ring, base = blocks("text")[0].splitlines()
+    printed = " ".join(outcome.out.split())
+    # processors round differently, which can move the numbers and the close cases on Base-2
+    assert f"{heading} ring: ahead in " in printed
+    assert ring.split()[:2] == ["ring:", "ahead"]
+    assert base.split()[0] in printed
+    (page,) = re.findall(r"`(out/\S+\.html)`", README)
+    written = {path.suffix for path in (tmp_path / page).parent.rglob("*")}
+    assert written >= {".html", ".md", ".csv", ".tex", ".svg", ".png", ".pdf"}
+
+
+def test_the_bibtex_entries_have_the_titles_and_authors_of_the_citation_file() -> None:
+    (entries,) = blocks("bibtex")
+    citation = (ROOT / "CITATION.cff").read_text("utf-8")
+    names = re.findall(r'(?:title|-names|- name): "?([^"\n]+)', citation)
+    assert len(names) == 7
+    assert [name for name in names if name not in entries] == []
+    assert entries.count("{") == entries.count("}")
+
+
+def test_each_item_of_the_paper_is_a_file_of_the_suite_beside_it() -> None:
+    page = (ROOT / PAPER).read_text("utf-8")
+    items = re.findall(r"^\| [^|]+ \| `(paper/\w+)` \| `(\S+)\.\w+` \|", page, re.MULTILINE)
+    assert len(items) == 6
+    for suite, item in items:
+        assert (ROOT / "results" / suite / f"{item}.csv").is_file()
 
 
 def test_make_has_the_commands_in_the_readme() -> None:
@@ -96,10 +132,10 @@ def test_the_speed_of_the_kernels_is_the_measured_one() -> None:
     for of_method in (rounds["variant"].isna(), rounds["variant"] == "16 active"):
         leads = rounds[of_method]["times_ours"]
         assert len(leads) == 4 * 2
-        assert_quoted("README.md", f"{leads.min():.1f} to {leads.max():.1f}")
+        assert_quoted(SPEED, f"{leads.min():.1f} to {leads.max():.1f}")
     on_ring = cases[cases["variant"].isna()].query("graph == 'ring'")
     gossip = on_ring.query("op == 'gossip_mix' and who == 'teleport_kernels' and params == 250_000")
-    assert_quoted("README.md", f"{gossip['times_copy'].item():.1f} times")
+    assert_quoted(SPEED, f"{gossip['times_copy'].item():.1f} times")
 
 
 def test_the_sample_of_the_kernels_has_the_ratios_of_the_page_on_speed() -> None:
@@ -113,19 +149,17 @@ def test_the_sample_of_the_kernels_has_the_ratios_of_the_page_on_speed() -> None
 
 
 def test_the_gains_of_the_optimisers_are_the_measured_ones() -> None:
-    page = (ROOT / "docs/results/speed.md").read_text("utf-8")
     columns = ["Nodes.backward", "Nodes", "GossipSGD", "flat", "vmap"]
-    for machine in OF_KERNELS:
+    for machine, page in zip(OF_KERNELS, ("kernels/README.md", SPEED), strict=True):
         path = ROOT / f"results/kernels/{machine}/optimiser/benchmark.json"
         cases = pd.DataFrame(e["extra_info"] for e in json.loads(path.read_bytes())["benchmarks"])
         gains = cases.pivot_table("speedup", ["model", "nodes", "params"], "who")[columns]
-        for (_, nodes, params), row in gains.iterrows():
-            cells = " | ".join(_two_digits(str(gain)) for gain in row)
-            assert f"| {nodes} | {params:,} | {cells} |" in page
+        of_mlps = gains["Nodes.backward"].drop(["lenet", "resnet"], level="model")
+        assert_quoted(page, f"{of_mlps.min():.2g} to {of_mlps.max():.2g} times")
         if machine == OF_KERNELS[0]:
-            of_mlps = gains["Nodes.backward"].drop(["lenet", "resnet"], level="model")
-            for readme in ("README.md", "kernels/README.md"):
-                assert_quoted(readme, f"{of_mlps.min():.2g} to {of_mlps.max():.2g} times")
+            for (_, nodes, params), row in gains.iterrows():
+                cells = " | ".join(_two_digits(str(gain)) for gain in row)
+                assert f"| {nodes} | {params:,} | {cells} |" in (ROOT / SPEED).read_text("utf-8")
 
 
 def test_the_largest_factors_compare_methods_on_the_same_graph() -> None:
@@ -137,17 +171,14 @@ def test_the_largest_factors_compare_methods_on_the_same_graph() -> None:
     assert_quoted(PAPER, f"{ring:.2g} times", f"{base:.2g} times")
 
 
-def test_the_table_on_the_demo_follows_from_its_records() -> None:
-    results = tb.load_results(ROOT / "results/demo")
-    page = (ROOT / "docs/results/experiments.md").read_text("utf-8")
-    methods = results.runs.query("nodes == 128").groupby("method")
-    assert len(methods) == 5
-    for method, runs in methods:
-        name = f"{method}, ring" if method == "TELEPORTATION, k=8" else method
-        of_time = runs[runs["budget"] == "66 s"]
-        accuracy = 100 * of_time["test_accuracy_rows"]
-        cell = f"{accuracy.mean():.1f} ± {accuracy.std():.1f}"
-        assert re.search(rf"\| {name} \| [^|]+ \| {of_time['rounds'].mean():.0f} \| {cell}", page)
+def test_teleportation_is_as_close_to_fedavg_as_the_page_says() -> None:
+    runs = tb.load_results(ROOT / "results/demo").runs
+    runs = runs.assign(is_timed=runs["budget"] == "66 s")
+    accuracy = 100 * runs.pivot_table("test_accuracy_rows", ["is_timed", "nodes"], "method")
+    leads = accuracy.filter(like="TELEPORTATION").sub(accuracy["FedAvg, 8 clients"], axis=0)
+    assert (leads.loc[False].abs() < 0.5).all(axis=None)
+    assert (leads.loc[True, 128] < 0).all()
+    assert_quoted("docs/results/experiments.md", "within half a point", "128 nodes")
 
 
 def test_the_accuracies_at_planned_times_follow_from_the_records() -> None:
@@ -183,36 +214,48 @@ def test_the_factors_of_runs_that_are_tuned_on_themselves() -> None:
 def test_the_speed_of_each_kind_of_module_is_the_measured_one() -> None:
     cases = pd.read_csv(ROOT / f"results/rounds/{MACHINE}/benchmark.csv").query("kind == 'module'")
     factors = cases.set_index("model")["over_best"]
-    assert_quoted("README.md", f"{factors['LeNet of our comparison']:.1f} times")
-    assert_quoted("README.md", len(factors), f"{factors.min():.1f} to {factors.max():.1f}")
+    assert_quoted(SPEED, f"{factors['LeNet of our comparison']:.1f} times")
+    assert_quoted(SPEED, len(factors), f"{factors.min():.1f} to {factors.max():.1f}")
 
 
-def test_the_page_on_speed_has_the_numbers_of_the_tables_that_it_links() -> None:
-    page, results = (ROOT / "docs/results/speed.md").read_text("utf-8"), ROOT / "results"
-
-    def rows(text: str) -> list[list[str]]:
-        table = re.sub(r"[`~†]", "", text)
-        return [_cells(line)[1:-1] for line in table.splitlines() if re.match(r"\| [^-:]", line)]
-
-    def measured(name: str) -> list[list[str]]:
-        return rows((results / name).read_text("utf-8"))
-
-    rounds = measured(f"rounds/{MACHINE}/tables/updates.md")
-    expected = [[row[0], row[2], row[3]] for row in rounds if row[1] == "64"]
-    for machine in OF_KERNELS:
-        expected += measured(f"kernels/{machine}/tables/rivals.md")
-    tables = page.partition("## Mixing kernels")[2].partition("## Large experiments")[0]
-    tables = re.sub(r"(?s)### (Without|Random).*?\n## ", "", tables)  # studies store no table
-    shown = [row for row in rows(tables) if row[0] not in ("model", "op")]
-    assert len(shown) >= 21
-    rounded = [[_two_digits(cell) for cell in row] for row in expected]
-    modules = measured(f"rounds/{MACHINE}/tables/modules.md")
-    rounded += [[row[0], row[9], row[3], row[8], _two_digits(row[7])] for row in modules]
-    assert [row for row in shown if row not in rounded] == []
+def test_the_page_on_speed_sums_up_the_tables_of_the_kernels() -> None:
+    one, two = (_table(f"results/kernels/{machine}/tables/rivals.md") for machine in OF_KERNELS)
+    shapes = one.columns[3:]
+    assert len(shapes) == 5
+    for shape in shapes:
+        cells = [shape.replace("x", "×")]
+        for table in (one, two):
+            gains = pd.to_numeric(table[shape]).dropna()
+            median, low, high = (_two_digits(str(v)) for v in gains.agg(["median", "min", "max"]))
+            cells += [f"{median} ({low} to {high})", f"{(gains < 1).sum()} of {len(gains)}"]
+        assert cells in _rows(SPEED)
 
 
-def _cells(line: str) -> list[str]:
-    return [cell.strip() for cell in line.split("|")]
+def test_the_page_on_speed_lists_every_module_that_is_slower_than_torch() -> None:
+    modules = _table(f"results/rounds/{MACHINE}/tables/modules.md")
+    slower = modules[pd.to_numeric(modules["over the best"]) < 1]
+    columns = ["module", "parameters", "computed in", "best", "over the best"]
+    shown = [row for row in _rows(SPEED) if len(row) == 5 and row[0] in set(modules["module"])]
+    assert sorted(shown) == sorted(slower[columns].to_numpy().tolist())
+
+
+@pytest.mark.parametrize("model", ["logistic regression", "MLP 64-64-10"])
+def test_the_slowdown_of_tiny_models_without_a_compiler_is_the_measured_one(model: str) -> None:
+    rounds = _table(f"results/rounds/{MACHINE}/tables/updates.md")
+    factors = pd.to_numeric(rounds[rounds["model"] == model]["over torch"])
+    assert_quoted(SPEED, f"{factors.min():.0f} to {factors.max():.0f} times")
+
+
+def _rows(page: str) -> list[list[str]]:
+    """Return the cells of all tables of a Markdown file, without marks such as ~."""
+    text = re.sub(r"[`~†]", "", (ROOT / page).read_text("utf-8"))
+    lines = (line for line in text.splitlines() if re.match(r"\| [^-:]", line))
+    return [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines]
+
+
+def _table(page: str) -> pd.DataFrame:
+    headings, *rows = _rows(page)
+    return pd.DataFrame(rows, columns=headings)
 
 
 def _two_digits(cell: str) -> str:

@@ -235,19 +235,19 @@ def test_the_findings_have_the_leads_over_the_best_dsgd_on_256_nodes():
 
     ring, base, exponential = (lead(each, 16) for each in ("one_peer_ring", "base", "exponential"))
     numbers = f"{ring:.0f} points ahead", f"{-base:.0f} behind", f"{-exponential:.0f} behind"
-    assert_quoted(FINDINGS, *numbers)
+    assert_quoted(FINDINGS, f"{lead('ring', 16):.0f} points ahead", *numbers)
     assert max(abs(lead(graph, 256)) for graph in ("base", "exponential")) < 1
 
 
 @pytest.mark.parametrize("data", ["mnist", "fashion_mnist"])
-def test_the_readme_s_sentence_on_the_easier_data_sets_follows_from_the_raw_records(data):
+def test_the_findings_sentence_on_the_easier_data_sets_follows_from_the_raw_records(data):
     def lead(graph):
         both = tuned(data, graph, 256, "teleportation", 16)[1], best_dsgd(data, graph, 256)
         return np.subtract(*map(final_accuracies, both))
 
     assert lead("one_peer_ring").min() > 0
     assert max(abs(lead(graph).mean()) for graph in ("exponential", "base")) < 0.5
-    assert_quoted(README, "within half a point")
+    assert_quoted(FINDINGS, "within half a point")
 
 
 @pytest.mark.parametrize("data", ROUNDS)

@@ -11,7 +11,7 @@ RESULTS = ROOT / "results" / "when"
 PAGE = "".join(
     (ROOT / f"docs/results/{name}.md").read_text("utf-8") for name in ("findings", "experiments")
 )
-FINDINGS, EXPERIMENTS = "docs/results/findings.md", "docs/results/experiments.md"
+FINDINGS = "docs/results/findings.md"
 
 
 def rows_of(text):
@@ -21,29 +21,6 @@ def rows_of(text):
 
 def table(suite, name):
     return pd.read_csv(RESULTS / suite / "tables" / f"{name}.csv")
-
-
-def in_points(text):
-    """Write the fractions of a table's cell in points, as in `+1.4 [-0.2, 2.9]`."""
-    return re.sub(r"0\.\d{3}", lambda fraction: f"{100 * float(fraction[0]):.1f}", text)
-
-
-def test_the_counts_of_conditions_are_those_of_both_maps():
-    maps = pd.concat([table(name, "winners") for name in ("map_images", "map_quadratics")])
-    ranks = maps[maps["method"] == "TELEPORTATION"]["rank"]
-    first = maps[maps["rank"] == 1]["method"].value_counts()
-    assert_quoted(EXPERIMENTS, sum(ranks == 1), len(ranks))
-    assert_quoted(EXPERIMENTS, first["DiLoCo"], first["All-reduce SGD"])
-    assert_quoted(FINDINGS, f"{first['DiLoCo']} of {len(ranks)}")
-
-
-def test_the_choices_at_an_end_of_their_range_are_counted():
-    edges = {name: table(f"map_{name}", "tuned-settings") for name in ("images", "quadratics")}
-    counts = {name: f"{of['edges'].count()} of {len(of)}" for name, of in edges.items()}
-    assert_quoted(FINDINGS, counts["images"])
-    assert_quoted(EXPERIMENTS, counts["quadratics"])
-    by_method = edges["images"].groupby("method")["edges"].count()
-    assert_quoted(EXPERIMENTS, counts["images"], by_method["TELEPORTATION"], by_method["D-SGD"])
 
 
 def test_the_findings_count_all_tasks_of_the_leaderboard():
@@ -61,17 +38,27 @@ def test_the_leads_on_phones_are_those_of_the_task():
     assert scores["rounds"]["D-SGD"] == 4
 
 
+def test_an_all_reduce_is_first_on_the_neural_tasks_without_a_fixed_graph() -> None:
+    first = pd.read_csv(ROOT / "results/leaderboard/tables/overview.csv", index_col="task")["first"]
+    first = first[~first.index.str.contains("quadratic|logistic|fixed graph")]
+    assert first.str.contains("all-reduce|DiLoCo", case=False).tolist() == [True] * 5
+    assert_quoted(FINDINGS, "all five")
+
+
 def test_the_accuracies_under_faults_are_those_of_the_suite():
     away, lost = (
         pd.read_csv(ROOT / f"results/conditions/tables/{name}.csv") for name in ("away", "loss")
     )
-    columns = [away[f"test_accuracy_rows_share_{share}_mean"] for share in (0.0, 0.4)]
-    columns.insert(1, lost["test_accuracy_rows_loss_0.3_mean"])
-    accuracy = 100 * pd.concat(columns, axis=1).set_index(away["method"])
-    shown = [row[2:] for row in rows_of(PAGE) if row[1] in ("ring", "Base-2")]
-    assert shown == accuracy.map("{:.1f}".format).to_numpy().tolist()
-    without_faults, _, with_dropout = accuracy.loc["D-SGD, Base-2"]
-    assert_quoted(FINDINGS, f"{without_faults - with_dropout:.0f} points")
+    faults = ((away, "share_0.0"), (lost, "loss_0.3"), (away, "share_0.4"))
+    local, mean = (
+        100 * pd.concat([of[f"{metric}_{fault}_mean"] for of, fault in faults], axis=1)
+        for metric in ("test_accuracy_rows", "test_accuracy")
+    )
+    cells = local.map("{:.1f}".format).to_numpy() + mean.map(" ({:.1f})".format).to_numpy()
+    assert [row[2:] for row in rows_of(PAGE) if row[1] in ("ring", "Base-2")] == cells.tolist()
+    for accuracy in (local, mean):
+        without_faults, _, with_dropout = accuracy.set_index(away["method"]).loc["D-SGD, Base-2"]
+        assert_quoted(FINDINGS, f"{without_faults - with_dropout:.1f} points")
 
 
 def test_the_iterations_are_those_of_the_suite():
@@ -79,17 +66,6 @@ def test_the_iterations_are_those_of_the_suite():
     shown = [row for row in rows_of(PAGE) if "±" in row[1]]
     assert len(shown) == 5
     assert all(row in measured for row in shown)
-
-
-def test_the_leads_on_very_slow_links_are_those_of_the_suite():
-    both = pd.concat([table("other_simulator", name) for name in ("untuned", "tuned")])
-    leads = both.set_index(["problem.partition.name", "network.upload", "method"])["advantage"]
-    shown = [row for row in rows_of(PAGE) if row[1] in ("equal", "unequal")]
-    assert len(shown) == 4
-    for data, machines, _, *cells in shown:
-        baselines = ("D-SGD, ring, untuned", "D-SGD, ring", "D-SGD, any graph")
-        measured = [leads[data, f"{machines} machines", name] for name in baselines]
-        assert cells == [in_points(lead) for lead in measured]
 
 
 def test_the_values_of_k_are_those_of_the_suite():

@@ -33,8 +33,9 @@ MAX_VALUES = 2**31 - 1
 
 FEW_FILTERS = 16
 """On the CPU, gradients take grouped convolutions if none of the model's has more filters. So few
-leave vector lanes empty, which other models can fill. Wider models, such as ResNet-20 and VGG-11,
-gain too little: suites/bench/studies/grouped_convolutions.py measures both kinds.
+leave vector lanes empty, which other models can fill. On a Xeon, grouping makes small_cnn 2.5 times
+as fast and LeNet 1.7 times, but the wider ResNet-20 only 0.97 times and VGG-11 0.59 times
+(suites/bench/studies/grouped_convolutions.py).
 """
 MODELS_IN_CACHE = 16
 """How many models share such a convolution. The activations of more would leave the cache."""
