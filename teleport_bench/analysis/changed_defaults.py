@@ -11,7 +11,7 @@ from teleport_bench.analysis.simulate import simulate_planned
 from teleport_bench.conditions.named_networks import NAME
 from teleport_bench.conditions.network import Network
 from teleport_bench.core.errors import UserError
-from teleport_bench.search.keys import OF_LISTS
+from teleport_bench.search.keys import AFTER_TRIALS, OF_LISTS
 from teleport_bench.spec.run import canonical
 from teleport_bench.suite.defaults import as_then, defaults_for
 from teleport_bench.suite.keys import depends_on_network
@@ -34,8 +34,8 @@ def lines_that_keep(stored: Suite, suite: Suite) -> list[str]:
     """
     todays = defaults_for(stored.source, {})
     as_stored = as_then(suite.source, stored.source, stored.plan.rules.defaults)
-    # An unchanged suite begins with the same trials, and so takes over the stored choices.
-    kept = OF_LISTS if without_notes(as_stored) == without_notes(stored.source) else ()
+    # An unchanged suite begins with the same trials, and so takes over the stored rules.
+    kept = AFTER_TRIALS if without_notes(as_stored) == without_notes(stored.source) else ()
     return [
         _instruction(owner, key, value)
         for owner, values in stored.plan.rules.defaults.items()
@@ -68,9 +68,10 @@ def _depends_on(suite: Suite, owner: str, key: str, value: Any) -> bool:
         return True
     if {run.id for run in suite.all_runs()} != {run.id for run in other.all_runs()}:
         return True
-    if owner == "tune" and key in OF_LISTS:  # they only act after the listed trials
+    if owner == "tune" and key in AFTER_TRIALS:  # they only act after the listed trials
         has_list = any(len(run.space.step_sizes) > 1 for run in suite.planned())
-        return has_list and getattr(suite.spec.tune, key) != getattr(other.spec.tune, key)
+        applies = has_list or key not in OF_LISTS
+        return applies and getattr(suite.spec.tune, key) != getattr(other.spec.tune, key)
     return owner == "network" and [*_shown_costs(suite)] != [*_shown_costs(other)]
 
 

@@ -11,19 +11,25 @@ from functools import cached_property
 from teleport_bench.core.errors import counted
 from teleport_bench.core.metrics import METRICS, PRICES
 from teleport_bench.report.few_seeds import describe_seeds
+from teleport_bench.report.luck_of_tuning import resampled_shares, weigh_choices
 from teleport_bench.report.ranks import is_ahead
 from teleport_bench.report.results import grouped
 from teleport_bench.report.statistics import (
     NO_STEP_SIZE,
     UNKNOWN,
     Comparison,
+    Result,
+    compare_choices,
     compare_on_common_seeds,
 )
 from teleport_bench.report.table import Stat, in_prose, listed
+from teleport_bench.search.choice import Tuned
+from teleport_bench.search.races import Trial
 from teleport_bench.suite.roles import GRAPH
 
 AHEAD, BEHIND, UNCLEAR = "ahead", "behind", "no clear difference"
 OUTDATED = "no verdict on outdated runs"
+DEPENDS_ON_TUNING = "inconclusive (it depends on the tuning seeds)"
 
 FAILURES = {
     "diverged": "diverged",
@@ -56,6 +62,16 @@ class Side:
     """Whether its tuning score rises towards an end of the learning rates that it has tried."""
     too_few_seeds: int = 0
     """The number of its tuning seeds, if chance may have decided its settings."""
+    choice: Tuned | None = None
+    """The outcome of its tuning, if all of its seeds share one."""
+    runners_up: Mapping[Trial, Mapping[int, Result]] = field(default_factory=dict)
+    """Its results by seed at the settings that narrowly lost the tuning, if these have been run."""
+
+    @property
+    def by_trial(self) -> dict[Trial, Mapping[int, Result]]:
+        """Its results at the chosen settings, and then at the runners-up."""
+        chosen = (self.choice and self.choice.best) or Trial()
+        return {chosen: self.result.by_seed, **self.runners_up}
 
 
 @dataclass(frozen=True)
@@ -120,9 +136,24 @@ class Match:
         if leads is not None and self.sides[leads].still_rises:  # the side that trails
             return f"inconclusive ({self._who(not leads, leads)} needs more learning rates)"
         if leads is not None:
-            return AHEAD if leads else BEHIND
+            is_certain = is_ahead(self._over_choices()) == leads
+            return (AHEAD if leads else BEHIND) if is_certain else DEPENDS_ON_TUNING
         missed = self._who(self.own.summary.censored > 0, self.other.summary.censored > 0)
         return f"{missed} missed the target" if missed else UNCLEAR
+
+    def _over_choices(self) -> Comparison:
+        """Compare over all settings that other tuning seeds might have chosen, as a claim does."""
+        if not any(side.runners_up for side in self.sides):
+            return self.comparison
+        own, other = (side.by_trial for side in self.sides)
+        shares = resampled_shares(self.sides[0].choice, self.sides[1].choice)
+        seeds = sorted(self.own.by_seed.keys() & self.other.by_seed.keys())
+        choices = [
+            (weight, [own[a][seed] for seed in seeds], [other[b][seed] for seed in seeds])
+            for (a, b), weight in weigh_choices(shares, own, other).items()
+        ]
+        metric = METRICS[self.own.metric]
+        return compare_choices(choices, metric.better, metric.log)
 
     def _failure(self) -> str:
         own, other = (dict(stat.summary.states) for stat in (self.own, self.other))

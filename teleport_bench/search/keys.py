@@ -46,6 +46,9 @@ ENOUGH_SEEDS = 5
 OF_LISTS = ("extend", "margin")
 """The keys that only apply if all listed learning rates are tried."""
 
+AFTER_TRIALS = (*OF_LISTS, "runners_up")
+"""The keys that only act once the first trials have run."""
+
 DERIVED_SEEDS = 2**31  # a bound that every generator accepts
 
 MAX_TRIALS = 4096  # upper limit on the trials of a quasi-random search
@@ -200,19 +203,23 @@ class Tune(TunedValues):
     declared: bool = True
     """Whether a search with `trials` adapts the settings to each algorithm and adds its
     `search_space`. If false, all methods search exactly what the suite lists."""
-    runners_up: bool = False
-    """Whether to account for the chance that other tuning seeds would have chosen differently. If
-    true, every choice that wins in at least 5 % of the resamples of the tuning seeds is also run on
-    the reported seeds, and the interval of a claim covers all of them."""
+    runners_up: bool = True
+    """Whether to account for the chance that other tuning seeds would have chosen differently.
+    Every choice that wins in at least 5 % of the resamples of the tuning seeds is then also run on
+    the reported seeds, and verdicts and claims cover all of them. With `trials` or with one seed,
+    the default is false."""
 
     @model_validator(mode="before")
     @classmethod
     def _with_defaults_of_trials(cls, data: Any) -> Any:
-        """Switch off what needs lists, and give a climb as many stages as its seeds allow."""
-        if not (isinstance(data, dict) and type(trials := data.get("trials")) is int):
+        """Switch off what needs lists or seeds, and give a climb all stages that it can have."""
+        if not isinstance(data, dict):
             return data
-        defaults = dict.fromkeys(OF_LISTS, 0)
         seeds = data.get("seeds", TUNING_SEEDS)
+        if type(trials := data.get("trials")) is not int:
+            has_one_seed = isinstance(seeds, list) and len(seeds) == 1
+            return {"runners_up": False} | data if has_one_seed else data
+        defaults: dict[str, Any] = dict.fromkeys(OF_LISTS, 0) | {"runners_up": False}
         if data.get("strategy", "climb") == "climb" and isinstance(seeds, list):
             defaults["stages"] = max(1, min(len(seeds) - 1, trials // 2, MAX_STAGES))
         return defaults | data

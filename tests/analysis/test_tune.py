@@ -344,9 +344,8 @@ def test_only_runners_up_are_also_run_on_the_reported_seeds(tuned_run):
     def close(text):
         return text.replace("[0.05, 0.1, 1e6]", "[0.6, 0.8, 1.0]").replace("101]", "101, 102]")
 
-    _, _, alone = tuned_run(edit=close)
-    more = lambda text: close(text) + "runners_up = true\n"  # noqa: E731
-    done, suite, records = tuned_run(edit=more)
+    _, _, alone = tuned_run(edit=lambda text: close(text) + "runners_up = false\n")
+    done, suite, records = tuned_run(edit=close)
     assert done.code == 0
     assert set(alone) < set(records)  # the id of none has changed
     found = {
@@ -362,7 +361,7 @@ def test_only_runners_up_are_also_run_on_the_reported_seeds(tuned_run):
     }
     assert found == wanted
     assert len(wanted) > len(suite.cells())
-    again, _, after = tuned_run(edit=more)
+    again, _, after = tuned_run(edit=close)
     assert f"{len(records)} runs, 0 of them new" in again.err
     assert after == records
     assert again.out == done.out

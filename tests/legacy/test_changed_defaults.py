@@ -169,3 +169,22 @@ def test_a_folder_keeps_the_choices_from_before_lists_were_extended(tmp_path):
         run(keys | more_seeds, tmp_path)
     after = run(keys | earlier | more_seeds, tmp_path)
     assert (after.folder, after.runs.lr.tolist()) == (path.parent, [0.002, 0.002])
+
+
+def test_a_folder_from_before_runners_up_were_run_trains_nothing_new(tmp_path):
+    rates = [i / 20 for i in range(1, 21)]  # so close that noisy seeds disagree
+    tune = {"lr": rates, "seeds": [100, 101, 102], "metric": "objective_gap", "extend": 0}
+    noisy = {"name": "quadratic", "dim": 2, "sigma2": 10.0}
+    keys = SUITE | {"run": {"nodes": 2, "rounds": 6, "problem": noisy}, "tune": tune}
+    before = run(keys | {"tune": tune | {"runners_up": False}}, tmp_path)
+    path = tmp_path / "s" / "suite.json"
+    content = json.loads(path.read_text())
+    content["suite"]["tune"] = tune
+    content["defaults"]["tune"]["runners_up"] = False
+    del content["choices"]
+    path.write_text(json.dumps(content))
+
+    assert run(keys, tmp_path).records == before.records
+    assert set(run(keys, tmp_path / "anew").records) > set(before.records)
+    with pytest.raises(tb.UserError, match=r"add runners_up = false to \[tune\]"):
+        run(keys | {"grid": {"seed": [0, 1]}}, tmp_path)

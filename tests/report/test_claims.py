@@ -620,7 +620,7 @@ def choosing(claim, make_record):
 
 def test_an_interval_includes_the_other_possible_choices(choosing):
     """With 0.2 the advantage is a factor of two, in the other resamples a half."""
-    suite, records = choosing()
+    suite, records = choosing(runners_up=False)
     (found,) = verdict(suite, records).cases
     assert found.state == "holds"
     choice = choose(suite, records)[next(r.cell for r in suite.planned() if r.label == "D-SGD")]
@@ -632,7 +632,7 @@ def test_an_interval_includes_the_other_possible_choices(choosing):
     row = build(suite, records)[0][-1].rows[0]
     assert row[3] == "holds; settings uncertain"
 
-    suite, records = choosing(runners_up=True)
+    suite, records = choosing()
     judged = verdict(suite, records)
     (wide,) = judged.cases
     assert wide.state == "open"

@@ -4,6 +4,7 @@ import pytest
 from compared import GAP, A, B, cells_of, results_of, table_of
 
 import teleport_bench as tb
+from teleport_bench.analysis.tune import tuned_runs
 from teleport_bench.record.corrections import LATEST
 from teleport_bench.report.items.tables import build_table
 from teleport_bench.report.results import Results
@@ -102,8 +103,9 @@ def tuned(make_record):
         suite = tb.Suite.from_source("t", source)
         gaps = ((run.spec, of_tuning(run.spec)) for run in suite.tuning)
         records = {spec.id: make_record(spec, **{GAP: gap}) for spec, gap in gaps if gap}
-        for run in Results.of(suite, records).reported:
-            records[run.id] = make_record(run.spec, **{GAP: reported(run.spec)})
+        for run in tuned_runs(suite, records):
+            if gap := reported(run.spec):
+                records[run.id] = make_record(run.spec, **{GAP: gap})
         return build_table(Results.of(suite, records), suite.spec.table[0])
 
     return tuned
@@ -220,6 +222,32 @@ def test_no_method_loses_while_its_score_still_rises(tuned, rising, rates, outco
     for pair in (["A", "B"], []):
         table = tuned([A, B], {"difference": pair}, of_tuning, gap_of_method, lr=rates)
         assert outcome in table.headline
+
+
+@pytest.mark.parametrize(
+    ("at_runner_up", "tune", "outcome"),
+    [
+        (0.5, {}, "inconclusive (it depends on the tuning seeds)"),
+        (None, {}, "inconclusive (it depends on the tuning seeds)"),  # it has not run yet
+        (1.5, {}, "ahead by a factor of 2.0"),
+        (0.5, {"runners_up": False}, "ahead by a factor of 2.0"),
+    ],
+)
+@pytest.mark.parametrize("layout", [{"difference": ["A", "B"]}, {}])
+def test_a_winner_also_wins_at_the_rate_that_narrowly_lost(
+    tuned, layout, at_runner_up, tune, outcome
+):
+    """Three of B's five tuning seeds prefer 0.2, and two prefer 0.4."""
+
+    def of_tuning(spec):
+        is_close = spec.algorithm["name"] == B["algorithm"] and spec.lr == 0.4
+        return (1.3 if spec.seed < 12 else 0.6) if is_close else 1.0 if spec.lr == 0.2 else 9.0
+
+    def reported(spec):
+        return at_runner_up if spec.lr == 0.4 else gap_of_method(spec)
+
+    tune = tune | {"lr": [0.1, 0.2, 0.4, 0.8], "seeds": [9, 10, 11, 12, 13]}
+    assert outcome in tuned([A, B], layout, of_tuning, reported, **tune).headline
 
 
 def test_a_verdict_across_faults_names_those_of_both_sides(make_record):

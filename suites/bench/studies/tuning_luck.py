@@ -28,7 +28,7 @@ from teleport_bench.report.results import Results
 from teleport_bench.report.table import Difference
 
 N_SETS = 20
-SEEDS = list(range(300, 400))  # none of them has suggested the margin
+SEEDS = list(range(400, 500))  # none of them has suggested a rule
 CELLS = [("ring", 16), ("base-2", 32)]
 METHODS = [
     {"algorithm": "dsgd", "label": "D-SGD"},
@@ -47,7 +47,7 @@ class Problem(NamedTuple):
 
 
 def problems() -> dict[str, Problem]:
-    """Return small problems with different metrics. Two are tables of 4,000 made-up rows."""
+    """Return small problems with different metrics. Three are tables of 4,000 made-up rows."""
     generator = torch.Generator().manual_seed(0)
     x = torch.randn(4000, 8, generator=generator)
     y = (
@@ -58,7 +58,10 @@ def problems() -> dict[str, Problem]:
     )
     classes = torch.bucketize(y, y.quantile(torch.tensor([0.25, 0.5, 0.75])))
 
-    def on_table(targets: torch.Tensor, n_outputs: int, **options: Any) -> Any:
+    # With heavy tails, a rare batch can throw a run off, so it diverges with only some seeds.
+    skewed = (0.6 * x).exp() * x.sign()
+
+    def on_table(x: torch.Tensor, targets: torch.Tensor, n_outputs: int, **options: Any) -> Any:
         def build() -> nn.Module:
             return nn.Sequential(nn.Linear(8, 32), nn.ReLU(), nn.Linear(32, n_outputs))
 
@@ -68,12 +71,14 @@ def problems() -> dict[str, Problem]:
     digits = {"name": "classification", "model": {"name": "mlp", "hidden": [16]}, "data": "digits"}
     digits |= {"partition": NON_IID, "batch_size": 8}
     accuracy = "validation_accuracy_rows", "test_accuracy_rows"
-    numbers = on_table(y[:, None], 1, loss="mse", metrics=["rmse"])
+    regression = {"loss": "mse", "metrics": ["rmse"]}
+    error = "validation_rmse_rows", "test_rmse_rows"
     quadratic = {"name": "quadratic", "dim": 20, "zeta2": 1.0, "sigma2": 1.0}
     return {
-        "classes": Problem(on_table(classes, 4, partition=NON_IID), *accuracy),
+        "classes": Problem(on_table(x, classes, 4, partition=NON_IID), *accuracy),
         "digits": Problem(digits, *accuracy),
-        "numbers": Problem(numbers, "validation_rmse_rows", "test_rmse_rows"),
+        "numbers": Problem(on_table(x, y[:, None], 1, **regression), *error),
+        "skewed": Problem(on_table(skewed, y[:, None], 1, **regression), *error),
         "quadratic": Problem(quadratic, "distance_rows", "distance_rows"),
     }
 
@@ -89,7 +94,7 @@ class Cell:
         table = {"name": "t", "values": [problem.reported]}
         table |= {"difference": ["TELEPORTATION", "D-SGD*"]}
         self.source = {"title": "Luck", "run": run, "method": METHODS, "table": [table]}
-        self.source |= {"grid": {"seed": [0, 1, 2, 3, 4]}}
+        self.source |= {"grid": {"seed": [5, 6, 7, 8, 9]}}
 
     def finished(self, specs: list[tb.RunSpec]) -> bool:
         """Execute the runs that have no record, and tell whether there were none."""

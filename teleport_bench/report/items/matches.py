@@ -13,12 +13,15 @@ from teleport_bench.report.items.best_baselines import against_the_best, name_of
 from teleport_bench.report.items.cells import Configuration
 from teleport_bench.report.layout import Titles, unnamed_axes
 from teleport_bench.report.results import ReportedRun, Results, grouped
+from teleport_bench.report.statistics import Result
 from teleport_bench.report.table import Stat, in_prose
 from teleport_bench.report.verdict import Match, Side, verdict
 from teleport_bench.search.choice import Tuned
+from teleport_bench.search.races import Trial
+from teleport_bench.spec.run import canonical
 from teleport_bench.suite.comparisons import Comparison, Pair, comparisons, explain_unmet, variants
 from teleport_bench.suite.effects import Condition, condition_of
-from teleport_bench.suite.items import TableSpec
+from teleport_bench.suite.items import Item, TableSpec
 from teleport_bench.suite.plan import PlannedRun
 from teleport_bench.suite.roles import GRAPH, Role, overlaps
 from teleport_bench.suite.settings import RECORDED, Scalar, labels_like, show, value_of
@@ -45,12 +48,14 @@ class Meetings:
         names: Mapping[str, str] = {},
         titles_of_values: Mapping[str, str] = {},
         lesser_variants: Collection[str] = (),
+        runners_up: Sequence[ReportedRun] = (),
     ) -> None:
         """Take each cell's result and then its costs, by its `configuration`."""
         self._keys = unnamed_axes(runs)
         self._titles = Titles(runs)
         self._titles_of_values = titles_of_values
         self._sides: dict[Hashable, Side] = {}
+        by_plan = grouped(runners_up, _place_in_plan)
         for key, of_cell in grouped(runs, lambda run: run.planned.configuration).items():
             cell = of_cell[0].planned
             swept = filter(cell.varies, self._keys)
@@ -58,6 +63,7 @@ class Meetings:
             result, *costs = stats[key]
             name = names.get(cell.label, cell.label)
             tuned = (choices[run.search_key] for run in of_cell if run.search_key in choices)
+            others = [other for run in of_cell for other in by_plan.get(_place_in_plan(run), ())]
             self._sides[key] = Side(
                 name,
                 result,
@@ -66,6 +72,8 @@ class Meetings:
                 may_lead=cell.label not in lesser_variants,
                 still_rises=any(choice.still_rises for choice in tuned),
                 too_few_seeds=too_few_tuning_seeds(of_cell),
+                choice=choices.get(of_cell[0].search_key),
+                runners_up=_by_trial(others, result.metric),
             )
 
     @property
@@ -108,6 +116,25 @@ class Meetings:
         return self._titles_of_values.get(show(value), self._titles.phrase(key, value))
 
 
+def runners_up_of(others: Sequence[Results], item: Item, metric: str) -> list[ReportedRun]:
+    """List an item's runs at the settings that narrowly lost the tuning."""
+    return [run for each in others for run in each.view(item, [metric]).reported if run.tuned]
+
+
+def _place_in_plan(run: ReportedRun) -> Hashable:
+    """Return a key that a run shares with its runners-up, whatever a table calls it."""
+    return run.search_key, run.planned.id, canonical(run.network)
+
+
+def _by_trial(runs: Sequence[ReportedRun], metric: str) -> dict[Trial, dict[int, Result]]:
+    """Return the results of a cell's runners-up by seed. A missing one allows no verdict."""
+    by_trial: dict[Trial, dict[int, Result]] = {}
+    for run in runs:
+        result = Result(math.nan) if run.status == "missing" else run.result(metric)
+        by_trial.setdefault(run.trial, {})[run.spec.seed] = result
+    return by_trial
+
+
 class TableComparisons:
     """The comparisons of a table, in each of its metrics.
 
@@ -120,6 +147,7 @@ class TableComparisons:
     def __init__(self, view: Results, spec: TableSpec) -> None:
         self._spec = spec
         self._choices = view.choices
+        self._runners_up = view.runners_up
         self._labels = {run.method: None for run in view.runs}
         self._runs = view.runs if len(self._labels) > 1 else _split_only_method(view.runs, spec)
         by_cell = grouped(self._runs, lambda run: run.planned.configuration)
@@ -192,7 +220,12 @@ class TableComparisons:
         }
         lesser = {each.method.label for each in self._with_best_variants(metric)}
         meetings = Meetings(
-            self._runs, stats, self._choices, names=spec.rename, lesser_variants=lesser
+            self._runs,
+            stats,
+            self._choices,
+            names=spec.rename,
+            lesser_variants=lesser,
+            runners_up=runners_up_of(self._runners_up, spec, metric),
         )
         matches = []
         unmet = []
