@@ -10,81 +10,6 @@ from torch import Tensor
 from teleport_bench.core.errors import UserError
 from teleport_bench.core.layers import Layers
 
-State = dict[str, Tensor]
-"""The tensors (models, parameters) that an algorithm keeps between rounds, by name. "x" is the
-parameters.
-"""
-
-Fetched = TypeVar("Fetched", State, Tensor)
-
-
-@dataclass(frozen=True)
-class Rate:
-    """A coefficient that depends on the learning rate: `factor * eta ** power`.
-
-    Runs with different learning rates advance together, so each model has its own eta. `Round.lr`
-    is therefore a `Rate` and not a float. Negate it, scale it or divide a number by it, and pass
-    the result to `Round.combine`. Where eta is 0, 1 / eta counts as 0. For other formulas,
-    `Round.step_sizes` returns the values.
-
-    Example:
-        >>> from teleport_bench.algorithms import Rate
-        >>> lr = Rate()
-        >>> -0.5 * lr
-        Rate(factor=-0.5, power=1)
-        >>> 2 / lr
-        Rate(factor=2.0, power=-1)
-    """
-
-    factor: float = 1.0
-    """The constant factor."""
-
-    power: int = 1
-    """The power of the learning rate: 1 or -1."""
-
-    def __neg__(self) -> Rate:
-        return -1.0 * self
-
-    def __mul__(self, factor: float) -> Rate:
-        _refuse_tensor(factor, "multiply", "(-r.lr, g)")
-        return Rate(factor * self.factor, self.power)
-
-    __rmul__ = __mul__
-
-    def __rtruediv__(self, factor: float) -> Rate:
-        _refuse_tensor(factor, "divide", "(1 / r.lr, v)")
-        return Rate(factor / self.factor, -self.power)
-
-    def __truediv__(self, divisor: float) -> Rate:
-        _refuse_tensor(divisor, "be divided by", "(-r.lr, 1 / v)")
-        return Rate(self.factor / divisor, self.power)
-
-
-def _refuse_tensor(operand: object, verb: str, term: str) -> None:
-    if isinstance(operand, Tensor) and operand.ndim:
-        raise UserError(
-            f"each row has its own step size, so r.lr cannot {verb} a tensor: pass both to "
-            f"r.combine, as in r.combine((1, x), {term}), or use r.step_sizes()"
-        )
-
-
-class Neighbours(NamedTuple):
-    """The messages of one gossip before they are averaged, as `Round.neighbours` returns them.
-
-    Each model has m places: first its own, then those of its neighbours by ascending number. m is
-    the most that any model of the run needs in this round. Where no message has arrived, or a model
-    has fewer neighbours, it finds its own vector. So `(weights * values).sum(0)` is the gossip.
-    """
-
-    values: Tensor
-    """The vectors, (m, models, width)."""
-
-    weights: Tensor
-    """Their entries of W, (m, models, 1); 0 for a spare place or a lost message."""
-
-    arrived: Tensor
-    """Whether a place is the model's own or has a neighbour's message, (m, models, 1)."""
-
 
 class Round(Protocol):
     """The operations with which an algorithm's `step` carries out one round.
@@ -527,3 +452,79 @@ class Round(Protocol):
             ...     x = state["x"]
             ...     return {"x": r.combine((1, r.mix(x)), (-r.lr, r.gradient(x)))}
         """
+
+
+State = dict[str, Tensor]
+"""The tensors (models, parameters) that an algorithm keeps between rounds, by name. "x" is the
+parameters.
+"""
+
+Fetched = TypeVar("Fetched", State, Tensor)
+
+
+@dataclass(frozen=True)
+class Rate:
+    """A coefficient that depends on the learning rate: `factor * eta ** power`.
+
+    Runs with different learning rates advance together, so each model has its own eta. `Round.lr`
+    is therefore a `Rate` and not a float. Negate it, scale it or divide a number by it, and pass
+    the result to `Round.combine`. Where eta is 0, 1 / eta counts as 0. For other formulas,
+    `Round.step_sizes` returns the values.
+
+    Example:
+        >>> from teleport_bench.algorithms import Rate
+        >>> lr = Rate()
+        >>> -0.5 * lr
+        Rate(factor=-0.5, power=1)
+        >>> 2 / lr
+        Rate(factor=2.0, power=-1)
+    """
+
+    factor: float = 1.0
+    """The constant factor."""
+
+    power: int = 1
+    """The power of the learning rate: 1 or -1."""
+
+    def __neg__(self) -> Rate:
+        return -1.0 * self
+
+    def __mul__(self, factor: float) -> Rate:
+        _refuse_tensor(factor, "multiply", "(-r.lr, g)")
+        return Rate(factor * self.factor, self.power)
+
+    __rmul__ = __mul__
+
+    def __rtruediv__(self, factor: float) -> Rate:
+        _refuse_tensor(factor, "divide", "(1 / r.lr, v)")
+        return Rate(factor / self.factor, -self.power)
+
+    def __truediv__(self, divisor: float) -> Rate:
+        _refuse_tensor(divisor, "be divided by", "(-r.lr, 1 / v)")
+        return Rate(self.factor / divisor, self.power)
+
+
+def _refuse_tensor(operand: object, verb: str, term: str) -> None:
+    if isinstance(operand, Tensor) and operand.ndim:
+        raise UserError(
+            f"each row has its own step size, so r.lr cannot {verb} a tensor: pass both to "
+            f"r.combine, as in r.combine((1, x), {term}), or use r.step_sizes()"
+        )
+
+
+class Neighbours(NamedTuple):
+    """The messages of one gossip before they are averaged, as `Round.neighbours` returns them.
+
+    Each model has m places: first its own, then those of its neighbours by ascending number. m is
+    the most that any model of the run needs in this round. Where no message has arrived, or a model
+    has fewer neighbours, it finds its own vector. So `(weights * values).sum(0)` is the gossip.
+    """
+
+    values: Tensor
+    """The vectors, (m, models, width)."""
+
+    weights: Tensor
+    """Their entries of W, (m, models, 1); 0 for a spare place or a lost message."""
+
+    arrived: Tensor
+    """Whether a place is the model's own or has a neighbour's message, (m, models, 1)."""
