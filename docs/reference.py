@@ -1,14 +1,17 @@
 """Writes the pages of docs/reference; run it after changing docstrings, settings or commands.
 
 Suite keys come from the descriptions of their pydantic fields, components from the registries, and
-commands from the argument parser. The Python pages only list the public names, which mkdocstrings
-expands when the site is built. With `--check`, outdated pages are named but not written.
+commands from the argument parser. The Python pages have the signatures and docstrings of the public
+names. With `--check`, outdated pages are named but not written.
 """
 
 from __future__ import annotations
 
+import annotationlib
 import argparse
+import ast
 import functools
+import importlib
 import inspect
 import itertools
 import json
@@ -16,6 +19,7 @@ import re
 import sys
 import textwrap
 import types
+import typing
 from collections.abc import Callable, Container, Iterable, Mapping
 from enum import Enum
 from importlib import metadata
@@ -31,7 +35,7 @@ from teleport_bench.conditions.network import Network
 from teleport_bench.core.docstrings import Docstring, describe_arguments
 from teleport_bench.core.metrics import AXIS_LABELS, METRICS
 from teleport_bench.core.registry import ALGORITHMS, KINDS, Entry, Registry
-from teleport_bench.core.strict_model import ROUNDS
+from teleport_bench.core.strict_model import ROUNDS, StrictModel
 from teleport_bench.spec.run import RunSpec
 from teleport_bench.suite.keys import ITEMS, Method, SuiteSpec
 
@@ -42,6 +46,9 @@ TABLES: dict[str, tuple[type[BaseModel], str]] = {
     "[network]": (Network, "The simulated network; a table, figure or claim may override keys."),
 }
 """Headings, each with the model of its keys. Models of nested tables follow after them."""
+
+LINE_LENGTH = 88
+"""A longer signature gets a line for each parameter."""
 
 LIMITS = {"ge": "≥", "gt": ">", "le": "≤", "lt": "<"}
 TYPE_NAMES = {int: "integer", float: "number", str: "string", bool: "boolean", Any: "any value"}
@@ -385,10 +392,15 @@ def _option(action: argparse.Action) -> tuple[str, str]:
     return f"`{f'{names} {value}'.strip() or action.dest}`", prose(action.help or "")
 
 
+def _link(name: str, file: str = "") -> str:
+    """Return a link to the heading of a Python name, whose address has no dots."""
+    return f"[`{name}`]({file}#{name.lower().replace('.', '')})"
+
+
 def api_page() -> str:
     """Return the page that says what is public, and leads to the pages of the names."""
     pages = (
-        (f"[{page.title}]({file})", ", ".join(f"`{name}`" for name in page.names))
+        (f"[{page.title}]({file})", ", ".join(_link(name, file) for name in page.names))
         for file, page in PYTHON_PAGES.items()
     )
     modules = (
@@ -406,9 +418,8 @@ def api_page() -> str:
             "[components](components.md) with their options, the [commands](commands.md), the "
             "[fields of a record](files.md#a-record), and these names:\n",
             table(("module", "names"), modules),
-            "A program that follows these docs keeps working in the next release, unless users "
-            "gain from a change: the [changelog](../../CHANGELOG.md) then gives the upgrade step. "
-            "Stored results of every release keep opening. All other names are internal.\n",
+            "All other names are internal. What is public "
+            "[stays compatible](../project/release.md#the-two-promises).\n",
             "A task of the leaderboard with a version, such as `quadratic-v3`, never changes. Its "
             "name without the version means the task that this release has.\n",
         ]
@@ -416,26 +427,129 @@ def api_page() -> str:
 
 
 def python_page(page: PythonPage) -> str:
-    """Return a page of public names, as directives that mkdocstrings expands."""
+    """Return a page with the signature and the docstring of each of its public names."""
     parts = [
         f"# {page.title}\n",
-        f"{page.introduction}\n",
-        "The built site (`make docs`) shows the documentation of each [public name](api.md), and "
-        "so does `help`. The examples assume these imports:\n",
+        f"{page.introduction} This page is generated from the docstrings, and its examples assume "
+        "these imports:\n",
         "```python\nimport numpy as np\nimport torch\n\n"
         "import teleport_bench as tb\nimport teleport_kernels as tk\n```\n",
     ]
     for heading, names in page.sections.items():
-        parts.append(f"## {heading}\n")
+        parts += [f"## {heading}\n", ", ".join(map(_link, names.split())) + "\n"]
         for name in names.split():
-            alias, _, member = name.partition(".")
-            parts.append(
-                f"::: {PACKAGES[alias]}.{member}\n"
-                "    options:\n"
-                f"      heading: {name}\n"
-                f"      toc_label: {name}\n"
-            )
+            parts += [f"### `{name}`\n", *documentation(name)]
+        if heading == "Registries":
+            parts += ["### Members of every registry\n", *members(Registry)]
     return "\n".join(parts)
+
+
+def documentation(name: str) -> list[str]:
+    """Return the paragraphs on a public function, class or registry."""
+    alias, _, member = name.partition(".")
+    public = getattr(importlib.import_module(PACKAGES[alias]), member)
+    if isinstance(public, Registry):
+        return [prose(attributes(inspect.getmodule(Registry))[member].description) + "\n"]
+    if not inspect.isclass(public):
+        return [signature(name, public), *rendered(public.__doc__)]
+
+    docstring = inspect.cleandoc(public.__doc__)
+    if public in dict(TABLES.values()):  # its keys are listed once, on the page of suites
+        heading = _heading(public)
+        docstring = docstring.partition("\nAttributes:\n")[0]
+        link = f"Its arguments are the [keys of `{heading}`](suite.md#{anchor(heading)}).\n"
+        return [link, *rendered(docstring), *members(public)]
+    is_constructed = "__init__" in vars(public) and not typing.is_protocol(public)
+    signatures = [signature(name, public.__init__)] if is_constructed else []
+    return [*signatures, *rendered(docstring), *members(public)]
+
+
+def members(owner: type) -> list[str]:
+    """Return the paragraphs on the attributes and methods that a class has from our packages."""
+    listed: dict[str, Attribute] = {}
+    methods: dict[str, Callable[..., Any]] = {}
+    for base in owner.__mro__:
+        if base is StrictModel or base.__module__.partition(".")[0] not in PACKAGES.values():
+            continue
+        if not issubclass(base, BaseModel):  # whose fields are in its docstring already
+            listed |= {name: each for name, each in attributes(base).items() if name not in listed}
+        for name, member in vars(base).items():
+            if name.startswith("_") or name in listed or name in methods or not member.__doc__:
+                continue
+            if isinstance(member, property | functools.cached_property):
+                getter = member.fget if isinstance(member, property) else member.func
+                docstring = Docstring.parse(inspect.cleandoc(member.__doc__))
+                kind = _signature_of(getter).return_annotation
+                listed[name] = Attribute(kind, f"{docstring.summary} {docstring.details}")
+            elif isinstance(member, types.FunctionType | classmethod | staticmethod):
+                methods[name] = getattr(owner, name)
+
+    items = [_item(f"`{name}: {kind}`", text) for name, (kind, text) in listed.items()]
+    parts = ["**Attributes and properties**\n", "".join(items)] if items else []
+    for name, method in methods.items():
+        parts += [f"#### `{owner.__name__}.{name}`\n", signature(name, method)]
+        parts += rendered(method.__doc__)
+    return parts
+
+
+class Attribute(NamedTuple):
+    """An attribute of a class or module."""
+
+    declaration: str
+    """Its type, followed by its default if it has one."""
+    description: str
+
+
+def attributes(owner: Any) -> dict[str, Attribute]:
+    """Return the public attributes of a class or module that have a string below them."""
+    body = ast.parse(inspect.getsource(owner)).body
+    if inspect.isclass(owner):
+        body = body[0].body
+    documented = {}
+    for statement, below in itertools.pairwise(body):
+        match statement, below:
+            case ast.AnnAssign(ast.Name(name), kind, value), ast.Expr(ast.Constant(str(text))):
+                is_plain = value is not None and not isinstance(value, ast.Call)
+                default = f" = {ast.unparse(value)}" if is_plain else ""
+                if not name.startswith("_"):
+                    documented[name] = Attribute(ast.unparse(kind) + default, text)
+    return documented
+
+
+def _signature_of(function: Any) -> inspect.Signature:
+    return inspect.signature(function, annotation_format=annotationlib.Format.STRING)
+
+
+def signature(name: str, function: Callable[..., Any]) -> str:
+    """Return the signature of a function or method as a block of code, without `self`."""
+    whole = _signature_of(function)
+    public = [p for p in whole.parameters.values() if p.name != "self" and p.name[0] != "_"]
+    shown = whole.replace(parameters=public)
+    if function.__name__ == "__init__":
+        shown = shown.replace(return_annotation=inspect.Signature.empty)
+    text = shown.format(max_width=LINE_LENGTH - len(name), quote_annotation_strings=False)
+    return f"```python\n{name}{text}\n```\n"
+
+
+def rendered(text: str) -> list[str]:
+    """Convert a docstring with all its sections to paragraphs of Markdown."""
+    docstring = Docstring.parse(inspect.cleandoc(text))
+    blocks = [prose(docstring.summary), *paragraphs(docstring.details)]
+    for heading, section in docstring.sections.items():
+        blocks.append(f"**{heading}**")
+        if heading in ("Args", "Attributes", "Raises"):
+            entries = (entry.partition(":") for entry in re.split(r"\n(?=\S)", section))
+            blocks.append("".join(_item(f"`{name}`", about) for name, _, about in entries).rstrip())
+            continue
+        for is_code, parts in itertools.groupby(section.split("\n\n"), lambda p: p[:3] == ">>>"):
+            part = "\n\n".join(parts)
+            blocks += [f"```pycon\n{part}\n```"] if is_code else paragraphs(part)
+    return [f"{block}\n" for block in blocks]
+
+
+def _item(term: str, text: str) -> str:
+    """Return an item of a list of definitions, on one line."""
+    return f"- {term}: {prose(' '.join(text.split()))}\n"
 
 
 def licences_page() -> str:

@@ -74,16 +74,35 @@ def test_numbers_are_written_as_numbers_and_in_full() -> None:
 def test_each_public_name_is_on_one_page() -> None:
     """If not, add it to `PYTHON_PAGES` in docs/reference.py."""
     pages = "".join(page.read_text() for page in REFERENCE.glob("*.md"))
-    packages = (teleport_bench, teleport_kernels)
-    public = [f"{package.__name__}.{name}" for package in packages for name in package.__all__]
-    assert sorted(re.findall(r"^::: (\S+)", pages, re.MULTILINE)) == sorted(public)
+    packages = {"tb": teleport_bench, "tk": teleport_kernels}
+    public = [f"{alias}.{name}" for alias, package in packages.items() for name in package.__all__]
+    assert sorted(re.findall(r"^### `(t[bk]\.\w+)`$", pages, re.MULTILINE)) == sorted(public)
+
+
+def test_the_python_pages_have_signatures_arguments_members_and_examples() -> None:
+    kernels, plugins, running = (
+        (REFERENCE / f"{name}.md").read_text("utf-8") for name in ("kernels", "plugins", "running")
+    )
+    nodes = kernels.partition("### `tk.Nodes`\n")[2].partition("\n### ")[0]
+    assert "```python\ntk.Nodes(\n    model: nn.Module,\n" in nodes
+    assert "- `n`: The number of nodes.\n" in nodes
+    assert "```pycon\n>>> nodes = tk.Nodes(" in nodes
+    assert "#### `Nodes.mean_model`\n" in nodes
+    assert "Nodes.load_state_dict" not in nodes  # torch's members would change with its version
+    assert "#### `GossipSGD.zero_grad`\n" in kernels  # from a base class of ours
+    assert re.search(r"^- `needs_static_graph: .* = \w+`: \w", plugins, re.MULTILINE)
+    for operation in (name for name in vars(teleport_bench.Round) if not name.startswith("_")):
+        assert f"#### `Round.{operation}`" in plugins or f"- `{operation}: " in plugins
+    assert "#### `Registry.register`\n" in plugins
+    assert not re.search(r" at 0x|^:::|inspect\._empty", kernels + plugins + running, re.MULTILINE)
 
 
 def test_sections_of_docstrings_are_rendered_and_not_copied() -> None:
     components = (REFERENCE / "components.md").read_text()
     assert "| `final` | The fraction of the learning rate that is left" in components
-    for page in (components, (REFERENCE / "suite.md").read_text()):
-        assert not re.search(r"^(Args|Returns|Raises|Attributes|Example):", page, re.MULTILINE)
+    for page in REFERENCE.glob("*.md"):
+        headings = r"^(Args|Returns|Raises|Attributes|Example):"
+        assert not re.search(headings, without_code(page), re.MULTILINE), page.name
 
 
 def without_code(page: Path) -> str:
@@ -91,11 +110,9 @@ def without_code(page: Path) -> str:
 
 
 def anchors(page: Path) -> set[str]:
-    """Return the addresses of a page's headings, and of the Python names that it documents."""
-    text = without_code(page)
-    headings = re.findall(r"^#+ (.*)", text, re.MULTILINE)
-    slugs = (re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings)
-    return {*slugs, *re.findall(r"^::: (\S+)", text, re.MULTILINE)}
+    """Return the addresses of a page's headings."""
+    headings = re.findall(r"^#+ (.*)", without_code(page), re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 def test_links_between_files_are_valid() -> None:
