@@ -528,6 +528,7 @@ def signature(name: str, function: Callable[..., Any]) -> str:
     if function.__name__ == "__init__":
         shown = shown.replace(return_annotation=inspect.Signature.empty)
     text = shown.format(max_width=LINE_LENGTH - len(name), quote_annotation_strings=False)
+    text = re.sub(r"<function .* at 0x\w+>", "...", text)  # an address differs in each process
     return f"```python\n{name}{text}\n```\n"
 
 
