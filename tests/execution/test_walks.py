@@ -198,3 +198,22 @@ def test_no_file_is_lost_and_no_unmarked_value_is_stale(seed, tmp_path, fresh_va
             assert {f"{method} ring {n}" for method in ("mine", "D-SGD") for n in (0, 1)} <= {
                 *values
             }
+
+
+@pytest.mark.parametrize(
+    "executor",
+    ["processes:2", *(pytest.param(name, marks=pytest.mark.slow) for name in ("dask", "ray"))],
+)
+def test_workers_record_what_they_used(executor, tmp_path, fresh_values):
+    if executor in ("dask", "ray"):
+        pytest.importorskip("distributed" if executor == "dask" else "ray")
+    project = Project(tmp_path / "project")
+    first = {name: values[0] for name, values in INPUTS.items()}
+    last = {name: values[1] for name, values in INPUTS.items()}
+    for state, other in ((first, last), (last, first)):
+        code, values = project.execute(state, f"{COMMANDS[0]} --executor {executor}")
+        assert (code, len(values)) == (0, 4), project.log
+        assert values.items() <= fresh_values(state).items()
+        for name in INPUTS:
+            _, unmarked = project.execute(state | {name: other[name]})
+            assert [*unmarked] == ["D-SGD ring 0", "D-SGD ring 1"], name
