@@ -23,7 +23,7 @@ ROOT = Path(__file__).resolve().parent
 VENV = ROOT / ".venv"
 PYTHON = VENV / ("Scripts/python.exe" if os.name == "nt" else "bin/python")
 
-OLDEST_PYTHON = (3, 15)
+OLDEST_PYTHON = (3, 14)
 
 NO_SOLUTION = ("ResolutionImpossible", "No matching distribution")
 """What pip says if no versions fit, but also if it cannot reach its index."""
@@ -77,7 +77,7 @@ def check_machine() -> None:
     """Exit with the reason if this Python cannot have the dependencies."""
     if sys.version_info < OLDEST_PYTHON:
         sys.exit(
-            f"Python 3.15 or newer is needed, got {platform.python_version()}: start this with a "
+            f"Python 3.14 or newer is needed, got {platform.python_version()}: start this with a "
             "newer one, such as `python3.15 make.py bench` or `make PYTHON=python3.15 bench`"
         )
     target = sysconfig.get_platform()
@@ -187,6 +187,8 @@ def run_tests(*arguments: str, seconds: int = 600) -> None:
     env = os.environ.copy()  # a change of the original could break another thread's `Popen`
     # processes that tests start load the bytecode that the first one has compiled
     env.pop("PYTHONDONTWRITEBYTECODE", None)
+    if os.name == "nt":
+        env["PYTHONUTF8"] = "1"  # tests read the files of the checkout without an encoding
     limit = f"faulthandler_timeout={os.environ.get('LIMIT') or seconds}"
     options = ("-o", limit, "-o", "faulthandler_exit_on_timeout=true")
     # tests/conftest.py counts the workers

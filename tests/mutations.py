@@ -52,6 +52,7 @@ GOSSIP, TELEPORT, STEP, CONSENSUS, DIFFERENCES = (
 )
 IRREGULAR = f"{EMULATED}test_irregular_graph"
 SCRATCH = f"{EMULATED}test_ranges_that_share_a_scratch"
+WALK = "execution/test_walks.py::test_no_file_is_lost_and_no_unmarked_value_is_stale"
 DRAWS = "teleport_bench/engine/draws.py"
 EQUATIONS = (
     "algorithms/test_algorithms.py::test_the_main_methods_follow_their_equations_in_later_blocks"
@@ -545,6 +546,27 @@ MUTATIONS = [
         "if method.always_fails != baseline.always_fails:",
         "if False:",
         "report/test_claims.py",
+    ),
+    Mutation(
+        "a file that a plugin opens is no input",
+        "teleport_bench/core/reads.py",
+        "            reads.files[given] = path, stamp",
+        "            pass",
+        WALK,
+    ),
+    Mutation(
+        "an edited export is replaced",
+        f"{REPORT}/ownership.py",
+        "    if edited:",
+        "    if False:",
+        WALK,
+    ),
+    Mutation(
+        "a file under the name of an export is replaced",
+        f"{REPORT}/ownership.py",
+        "    if unlisted:",
+        "    if False:",
+        WALK,
     ),
 ]
 

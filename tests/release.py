@@ -1,6 +1,6 @@
 """Installs what `make dist` built as a user would, and runs it: `python tests/release.py dist`.
 
-For each Python (`--python 3.15 3.16`; default: this one) it makes an environment, without a
+For each Python (`--python 3.14 3.15`; default: this one) it makes an environment, without a
 C++ compiler. `teleport-kernels` is installed and mixes; then `teleport-bench` is, and
 `teleport-kernels` is removed again. The demo runs in short, in the compiled C++ of the wheel, and
 its committed report is rebuilt byte for byte. For the first Python the source distributions are

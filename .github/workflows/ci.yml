@@ -9,7 +9,7 @@ concurrency: { group: "ci-${{ github.event_name }}-${{ github.ref }}", cancel-in
 
 jobs:
   test:
-    name: ${{ matrix.system }}, torch ${{ matrix.torch }}
+    name: ${{ matrix.system }}, torch ${{ matrix.torch }}, Python ${{ matrix.python }}
     runs-on: ${{ matrix.system }}
     timeout-minutes: 60
     strategy:
@@ -17,15 +17,16 @@ jobs:
       matrix:
         system: [ubuntu-latest]
         torch: [pinned]
+        python: ["3.15"]
         include: # each differs from the jobs above in one of their keys, so it is added to them
-          - { system: ubuntu-latest, torch: "2.15.0" } # the oldest that is allowed
-          - { system: ubuntu-24.04-arm, torch: pinned }
-          - { system: macos-latest, torch: pinned }
-          - { system: windows-latest, torch: pinned }
+          - { system: ubuntu-latest, torch: "2.15.0", python: "3.14" } # the oldest that are allowed
+          - { system: ubuntu-24.04-arm, torch: pinned, python: "3.15" }
+          - { system: macos-latest, torch: pinned, python: "3.15" }
+          - { system: windows-latest, torch: pinned, python: "3.15" }
     steps:
       - uses: actions/checkout@v7
       - uses: actions/setup-python@v7
-        with: { python-version-file: .python-version }
+        with: { python-version: "${{ matrix.python }}" }
       - uses: astral-sh/setup-uv@v9.0.0
       - if: matrix.torch != 'pinned'
         run: sed -i "s/^torch==.*/torch==${{ matrix.torch }}/" constraints.txt

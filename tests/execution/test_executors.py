@@ -4,7 +4,6 @@ and its tables byte for byte."""
 from __future__ import annotations
 
 import contextlib
-import importlib.util
 import json
 import os
 import re
@@ -21,6 +20,7 @@ from unittest import mock
 import psutil
 import pytest
 import torch
+from local_ray import home_for_ray, needs_ray
 from systems import KILLED, needs_posix
 from test_faults import Sweep, before_fleet, die
 
@@ -270,14 +270,11 @@ def test_a_local_cluster_of_dask_admits_no_other_client() -> None:
 
 @pytest.fixture
 def own_ray(tmp_path):
-    """A home with a cluster's file, without which Ray asks the clouds' servers where it runs."""
-    if not importlib.util.find_spec("ray"):
-        pytest.skip("not in CI, since Ray is large")
-    (tmp_path / "ray_bootstrap_config.yaml").write_text("{}")
-    with mock.patch.dict(os.environ, HOME=str(tmp_path)):
+    with mock.patch.dict(os.environ, HOME=home_for_ray(tmp_path)):
         yield
 
 
+@needs_ray
 @pytest.mark.usefixtures("own_ray")
 def test_a_local_cluster_of_ray_is_private() -> None:
     with contextlib.closing(ExecutorChoice("ray").build(Meter(show=False))) as executor:
@@ -291,6 +288,7 @@ def test_a_local_cluster_of_ray_is_private() -> None:
         assert "AuthenticationError" in done.stderr
 
 
+@needs_ray
 @pytest.mark.usefixtures("own_ray")
 def test_ray_makes_the_results_of_one_process(go, tmp_path, serial) -> None:
     done = go("run", "--executor", "ray")
@@ -311,6 +309,7 @@ def test_ray_says_that_it_has_no_gpu(suite, tmp_path, monkeypatch, capsys) -> No
     assert "waiting for a node with a GPU" in capsys.readouterr().err
 
 
+@needs_ray
 @pytest.mark.usefixtures("own_ray")
 def test_mistakes_found_by_a_worker_of_ray_are_explained(suite, tmp_path) -> None:
     unit = units(Suite.load(str(suite)), "tuning", Setup(plugins=("nowhere.py",)))[0]

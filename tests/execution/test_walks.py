@@ -14,6 +14,7 @@ from pathlib import Path
 
 import forked
 import pytest
+from local_ray import home_for_ray, needs_ray
 
 import teleport_bench as tb
 from teleport_bench.cli import main
@@ -93,6 +94,8 @@ def _process(folder, variable, words, renames_left):
     """Execute a command, and store the values that each report then shows without a mark."""
     os.chdir(folder)
     os.environ["WALK_FACTOR"] = str(variable)
+    if "ray" in words:
+        os.environ["HOME"] = home_for_ray(folder.parent)
     sys.dont_write_bytecode = True  # Python misses an edit of the same size within a second
     rename, count = files.rename, itertools.count()
 
@@ -202,11 +205,13 @@ def test_no_file_is_lost_and_no_unmarked_value_is_stale(seed, tmp_path, fresh_va
 
 @pytest.mark.parametrize(
     "executor",
-    ["processes:2", *(pytest.param(name, marks=pytest.mark.slow) for name in ("dask", "ray"))],
+    [
+        "processes:2",
+        pytest.param("dask", marks=pytest.mark.slow),
+        pytest.param("ray", marks=[pytest.mark.slow, needs_ray]),
+    ],
 )
 def test_workers_record_what_they_used(executor, tmp_path, fresh_values):
-    if executor in ("dask", "ray"):
-        pytest.importorskip("distributed" if executor == "dask" else "ray")
     project = Project(tmp_path / "project")
     first = {name: values[0] for name, values in INPUTS.items()}
     last = {name: values[1] for name, values in INPUTS.items()}
