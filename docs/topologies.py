@@ -49,7 +49,8 @@ INTRODUCTION = f"""\
 
 A topology says who receives from whom in each round, and with which weights. A suite names one, as
 in `topology = "ring"` or `topology = {{ name = "random_regular", degree = 4 }}`. In TELEPORTATION
-it connects the k active nodes, not all n. You can also [add your own](extending.md#a-topology).
+it connects the k active nodes, not all n. You can also [add your own](extending.md#a-topology),
+or use [your own mixing matrix](extending.md#your-own-mixing-matrix).
 
 The Base-2 graph is `"base-2"`, Base-3 is `"base-3"`, and so on, wherever a topology can be written.
 Base-N is `base` with `degree` N - 1: both forms give the same run, and records have the second.

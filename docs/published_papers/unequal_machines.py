@@ -33,7 +33,7 @@ def section() -> str:
             made = " to ".join(f"{count:g}" for count in sorted({*runs["rounds"]}))
             ours = [runs[runs[partition] == name]["test_accuracy_rows"] for name in accuracies]
             rows.append([str(label), "ours", made, *map(spread_in_percent, ours)])
-    header = ["method and budget", "simulator", "rounds", "accuracy in %, iid", "alpha = 0.1"]
+    header = ["method and budget", "simulator", "rounds", "accuracy in %, IID", "alpha = 0.1"]
     return f"""
 Sixteen nodes train a LeNet with GroupNorm on CIFAR-10, with 5 local steps and the learning rate
 0.01. A quarter of them has 8 times the bandwidth of the others, and sending takes far longer than
@@ -45,10 +45,10 @@ of the local models' test accuracy over {final["seed"].nunique()} seeds, without
 
 {markdown_table(header, rows)}
 
-- At their 19 whole rounds, TELEPORTATION is within 1.5 points of their accuracy on iid data, and
+- At their 19 whole rounds, TELEPORTATION is within 1.5 points of their accuracy on IID data, and
   within our spread with alpha = 0.1. They average over the last models of all 16 nodes, of which
   most are older than our 4 tokens.
-- Our clock gives TELEPORTATION fewer rounds than their simulator, and D-SGD more. The fast nodes
+- Our time model gives TELEPORTATION fewer rounds than theirs, and D-SGD more. The fast nodes
   are drawn differently. For D-SGD, our 21 rounds are what a slow node's link allows: it needs 28 s
   for its three messages. We have not traced why their simulator makes fewer.
 - Their D-SGD is no reference for ours: its accuracy is so low that it seems to be evaluated before

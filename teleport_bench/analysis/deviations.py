@@ -11,7 +11,18 @@ from typing import Any, Literal
 from teleport_bench.core.metrics import AXES
 from teleport_bench.record import Record
 
-# docs/guides/check.md has the measurements behind these bounds.
+# These bounds were measured with `run SUITE --check` on an Intel Xeon with AVX-512, against records
+# of earlier commits, many from an AMD EPYC. Runs that amplify rounding needed a factor of at most
+# 3.2 of AMPLIFIED, and on the last three suites none moved by more than 1.7 standard deviations.
+# The last column is the largest deviation of the local models' accuracy, in points.
+#
+#   suites                            runs  identical  within ROUNDING  amplify  deviation
+#   versus/trained                      14          9                2        3        1.6
+#   paper/fig3_fashion_mnist             7          0                7        0       0.03
+#   demo, directed, 5 of when, beyond  135         97               38        0          0
+#   conditions                          53         36               16        1        0.8
+#   compression                         50          0               13       37        8.4
+#   byzantine                           50          0               41        9         25
 ROUNDING = 0.01
 """The deviation that rounding may cause in any run: a point of accuracy, or 1 % of other values."""
 
