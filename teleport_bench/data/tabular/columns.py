@@ -142,6 +142,7 @@ def table(
         is_missing: NDArray[np.bool_] = np.any(np.isnan(values), axis=1)
         if missing == "leave_out":
             is_used &= ~is_missing
+            _check_rows_are_left(is_used[:n_train], column)
         elif is_missing.any() and (missing == "refuse" or is_missing[:n_train].all()):
             raise _missing_values_error(rows[column], is_missing)
         if not standardise and too_fine(values).any():
@@ -150,8 +151,10 @@ def table(
                 "standardise = false, or subtract the first of them"
             )
         encoded.append(values)
+    if labels and not is_used.all():  # a class of which no row is left does not count
+        targets, _, labels = _read_targets(rows[target], n_train, classes, missing, ~is_used)
     del rows
-    all_inputs = np.concatenate(encoded, 1)
+    all_inputs = np.concatenate([_without_unused(part, is_used[:n_train]) for part in encoded], 1)
     del encoded
     ids_by_split = [ids for ids in np.split(np.arange(len(is_used)), [n_train]) if len(ids)]
     ids_by_split = [ids[is_used[ids]] for ids in ids_by_split]
@@ -166,6 +169,22 @@ def table(
     del all_inputs
     dataset = dataclasses.replace(dataset, origin=origin, labels=labels)
     return _fill_and_scale(dataset, fill=missing == "mean", standardise=standardise)
+
+
+def _check_rows_are_left(is_used: NDArray[np.bool_], column: str) -> None:
+    """Raise UserError if the missing values of a column have removed the last training row."""
+    if not is_used.any():
+        raise UserError(
+            f"no row is left without those that lack a value in the column '{column}': fill it in, "
+            "or leave it out of 'target' and 'inputs'"
+        )
+
+
+def _without_unused(values: NDArray[np.float64], is_used: NDArray[np.bool_]) -> NDArray[np.float64]:
+    """Drop the categories of an encoded column, (N, width), that no used training row has."""
+    if values.shape[1] == 1 or is_used.all():
+        return values
+    return values[:, values[: len(is_used)][is_used].any(0)]
 
 
 def _fill_and_scale(
@@ -212,7 +231,11 @@ def _fit_scaler(values: NDArray[Any]) -> Callable[[NDArray[Any]], NDArray[Any]]:
 
 
 def _read_targets(
-    cells: pd.Series[Any], n_train: int, classes: bool | None, missing: str
+    cells: pd.Series[Any],
+    n_train: int,
+    classes: bool | None,
+    missing: str,
+    left_out: NDArray[np.bool_] | bool = False,
 ) -> tuple[NDArray[Any], NDArray[np.bool_], tuple[float | str, ...]]:
     """Return each row's class or regression target, a mask of rows with one, and class labels."""
     remedy = "correct it, or set classes = true"
@@ -231,6 +254,9 @@ def _read_targets(
             is_missing.any() and (present % 1 == 0).all()
         )
         classes = bool(are_integers) and are_few(present.nunique(), len(present))
+    is_missing = is_missing | left_out
+    _check_rows_are_left(~is_missing[:n_train], str(cells.name))
+    present = values[~is_missing]
     if numeric is not None and not classes:
         return values.to_numpy(float), ~is_missing, ()
     n_train_present = int((~is_missing[:n_train]).sum())
