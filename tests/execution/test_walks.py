@@ -164,7 +164,8 @@ def fresh_values(tmp_path_factory):
 
 
 @pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 6))]
+    "seed",  # 3 edits every input
+    [0, 3, *(pytest.param(n, marks=pytest.mark.slow) for n in (1, 2, 4, 5))],
 )
 def test_no_file_is_lost_and_no_unmarked_value_is_stale(seed, tmp_path, fresh_values):
     rng = random.Random(seed)
