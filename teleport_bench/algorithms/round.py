@@ -53,7 +53,7 @@ class Round(Protocol):
         """The number n of nodes of the run.
 
         Use it in place of `len(x)`, which counts the rows of all runs of a fleet, or those of one
-        process of real nodes. Runs of the same size still share a fleet.
+        process in distributed mode. Runs of the same size still share a fleet.
         """
 
     @property
@@ -344,7 +344,7 @@ class Round(Protocol):
 
         They depend only on the seed, the round, the model, and how many calls of `normal` and
         `uniform` the round has made before. So they are the same in every engine and fleet, after a
-        resume, and on real nodes.
+        resume, and in distributed mode.
 
         Args:
             width: The number of values for each model; by default its number of parameters.

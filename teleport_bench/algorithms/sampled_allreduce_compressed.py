@@ -14,7 +14,7 @@ class SampledAllReduceCompressed(SampledAllReduce):
         y_a  = x_a after E steps, each on a fresh batch
         x   <- x + (1/k) sum_a C(y_a - x)                 by an all-reduce of these k
 
-    It is the direct rival of `teleportation_compressed`. There is no error feedback, since a node
+    It is the baseline for `teleportation_compressed`. There is no error feedback, since a node
     is rarely drawn again. Without compression (`top_k` with share = 1) the method is
     `sampled_allreduce`. A momentum buffer travels whole with its model.
 

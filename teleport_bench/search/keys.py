@@ -117,15 +117,15 @@ class TunedValues(StrictModel):
 
 
 class MethodTune(TunedValues):
-    """What tuning tries for one method, and where a climb starts."""
+    """What tuning tries for one method, and where a local search starts."""
 
     simpler: Simpler | None = None
-    """The method from whose tuned settings a climb starts. By default it is "diloco" for Streaming
-    DiLoCo, "exact_diffusion" for NIDS, "allreduce" for other methods with an all-reduce or a
-    server, and else "dsgd". With `per_seed` or `short_trials`, it is one of the last two."""
+    """The method from whose tuned settings a local search starts. By default it is "diloco" for
+    Streaming DiLoCo, "exact_diffusion" for NIDS, "allreduce" for other methods with an all-reduce
+    or a server, and else "dsgd". With `per_seed` or `short_trials`, it is one of the last two."""
     usual: Annotated[dict[str, Any], AfterValidator(by_dotted_key)] = {}
-    """The usual values of searched options, by dotted key, from which a second climber starts. By
-    default they are the defaults of the algorithm."""
+    """The usual values of searched options, by dotted key, from which a second local search starts.
+    By default they are the defaults of the algorithm."""
 
 
 class Tune(TunedValues):
@@ -162,27 +162,29 @@ class Tune(TunedValues):
     shrinking box, and runs each with all seeds, which favours methods with few hyperparameters."""
     stages: Annotated[int, Field(gt=0, le=MAX_STAGES)] = 1
     """The number of stages among which the `trials` are divided. The first covers the whole space,
-    and later ones search around the best trial so far. A climb needs one seed more than it has
-    stages, and by default has as many stages as its seeds allow."""
+    and later ones search around the best trial so far. A local search needs one seed more than it
+    has stages, and by default has as many stages as its seeds allow."""
     per_seed: bool = False
-    """Whether each reported seed gets a climb of its own, on tuning seeds that are derived from it
-    and from `seeds`. The spread over the seeds then includes the variance of tuning."""
+    """Whether each reported seed gets a local search of its own, on tuning seeds that are derived
+    from it and from `seeds`. The spread over the seeds then includes the variance of tuning."""
     studies: Annotated[int, Field(gt=0, le=MAX_STUDIES)] = 1
-    """The number of independent climbs, each with all `trials`. The best of their results on all
-    seeds is chosen. Three help methods with many settings."""
+    """The number of independent local searches, each with all `trials`. The best of their results
+    on all seeds is chosen. Three help methods with many settings."""
     free_studies: NonNegativeInt = 0
     """So many of the `studies` do not start from the choice of the simpler method. One of three
     helps a method whose best setting is far from that choice."""
     sweeps: Annotated[int, Field(ge=0, le=MAX_STAGES)] = 0
-    """How often a climb finally tries every single change of its best setting, in at most half as
-    many further trials each time. Three help if one step in a list changes the score a lot."""
+    """How often a local search finally tries every single change of its best setting, in at most
+    half as many further trials each time. Three help if one step in a list changes the score a
+    lot."""
     pair_sweeps: Annotated[int, Field(ge=0, le=MAX_STAGES)] = 0
-    """How often a climb then changes one or two settings of its best one, and tunes the learning
-    rate of these changes, in about as many further trials each time. Three help if the best
-    learning rate lies just below the limit of stability, which other settings move."""
+    """How often a local search then changes one or two settings of its best one, and tunes the
+    learning rate of these changes, in about as many further trials each time. Three help if the
+    best learning rate lies just below the limit of stability, which other settings move."""
     short_trials: Annotated[float, Field(gt=0, lt=1)] | None = None
-    """For costly runs: the share of their length that the trials of a climb get, such as 0.1. Only
-    the settings in `whole_runs` of its winner are then tuned on whole runs, with the first seed."""
+    """For costly runs: the share of their length that the trials of a local search get, such as
+    0.1. Only the settings in `whole_runs` of its winner are then tuned on whole runs, with the
+    first seed."""
     whole_runs: Annotated[list[str], Field(min_length=1, max_length=MAX_STAGES)] = ["lr"]
     """After `short_trials`: the dotted keys that are tuned again on whole runs, in this order. Each
     is halved or doubled, or moves along its list, while that helps, in at most four further runs.
@@ -192,10 +194,10 @@ class Tune(TunedValues):
     at one run for each. Otherwise it moves along the list as it is written, and stops at a worse
     neighbour."""
     start: dict[Literal[Simpler, "all"], dict[str, Any]] = {}
-    """Tuned settings of the `simpler` methods from which climbs start, if the suite does not tune
-    these itself, as in `start.dsgd = { lr = 0.1, momentum = 0.9 }`. With `per_seed`, they may be
-    given for each reported seed, as in `start.dsgd.0 = { lr = 0.1 }`. `start.all` is one setting
-    from which every method starts instead."""
+    """Tuned settings of the `simpler` methods from which local searches start, if the suite does
+    not tune these itself, as in `start.dsgd = { lr = 0.1, momentum = 0.9 }`. With `per_seed`, they
+    may be given for each reported seed, as in `start.dsgd.0 = { lr = 0.1 }`. `start.all` is one
+    setting from which every method starts instead."""
     max_rise: Annotated[float, Field(gt=1)] | None = None
     """If set, trials are also evaluated while they run, and one counts as diverged if its `metric`
     is ever above so many times its first value. On a quadratic, a learning rate that decays can
