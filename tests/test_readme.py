@@ -85,7 +85,7 @@ def test_the_suite_runs_and_its_step_sizes_are_enough(tmp_path: Path) -> None:
 def test_the_first_comparison_prints_and_writes_what_the_readme_says(bench, tmp_path: Path) -> None:
     outcome = bench("run", "versus/quick", "--device", "cpu", "--out", tmp_path / "out")
     assert outcome.code == 0, outcome.err
-    heading, ring, base, _ =  blocks("text")[0].splitlines()
+    heading, ring, base, _ = blocks("text")[0].splitlines()
     printed = " ".join(outcome.out.split())
     # processors round differently, which can move the numbers and the close cases on Base-2
     assert f"{heading} ring: ahead in " in printed
