@@ -47,10 +47,11 @@ def published_to_borrow(suite: Suite, folder: Path) -> Path | None:
 
 def records_to_borrow(suite: Suite, folder: Path) -> Records:
     """Read the records that `runs_from` names: in the same output folder, or else published."""
-    return _store_to_borrow(suite, folder).read()
+    return store_to_borrow(suite, folder).read()
 
 
-def _store_to_borrow(suite: Suite, folder: Path) -> Store:
+def store_to_borrow(suite: Suite, folder: Path) -> Store:
+    """Return the store that has the records of `records_to_borrow`."""
     assert suite.spec.runs_from
     name = suite_name(suite.spec.runs_from, "small" if suite.scale_note else "full")
     return Store(published_to_borrow(suite, folder) or output_folder(suite, folder) / name)
@@ -61,7 +62,7 @@ def note_changes_of_source(suite: Suite, folder: Path, records: Records) -> None
     with_inputs = records.with_any_key(*CHECKSUMS, "weights")
     if not with_inputs or published_to_borrow(suite, folder):
         return
-    store = _store_to_borrow(suite, folder)
+    store = store_to_borrow(suite, folder)
     source = store.read()
     records.accepted |= source.accepted
     asides = [aside.read() for aside in store.set_aside()]

@@ -22,8 +22,8 @@ from teleport_bench.spec.run import canonical
 
 MENU_FILE = "simulated-costs.json"
 
-MIN_ROUNDS = 100_000
-"""Fewer rounds are simulated within seconds, so their costs are not worth a file."""
+MIN_ROUNDS = 10_000
+"""Fewer rounds are simulated within a second, so their costs are not worth a file."""
 
 Curves = dict[str, list[float]]
 """The value on each of `COST_AXES` at each evaluation of a run."""
@@ -33,11 +33,12 @@ class MenuCosts:
     """The stored costs of one report, and those that it has used.
 
     Args:
-        folder: The folder of the report; None to simulate all costs.
+        *folders: That of the report, and that of the suite whose runs it borrows. Without any, all
+            costs are simulated.
     """
 
-    def __init__(self, folder: Path | None = None) -> None:
-        self._folder = folder
+    def __init__(self, *folders: Path) -> None:
+        self._folders = folders
         self._used: dict[str, Curves] = {}
         self._n_rounds = 0.0
 
@@ -49,11 +50,13 @@ class MenuCosts:
 
     @functools.cached_property
     def _stored(self) -> dict[str, Any]:
-        """The content of the file; empty if it is missing or damaged."""
-        with contextlib.suppress(OSError, ValueError, TypeError, RecursionError):
-            if self._folder and (path := self._folder / MENU_FILE).is_file():
-                return dict(json.loads(path.read_bytes()))
-        return {}
+        """The content of the files, except those that are missing or damaged."""
+        stored: dict[str, Any] = {}
+        for folder in reversed(self._folders):
+            with contextlib.suppress(OSError, ValueError, TypeError, RecursionError):
+                if (path := folder / MENU_FILE).is_file():
+                    stored |= dict(json.loads(path.read_bytes()))
+        return stored
 
     def curves(
         self, record: Record, rounds: list[float], inputs: object, simulate: Callable[[], Curves]

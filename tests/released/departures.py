@@ -26,6 +26,7 @@ CHANGED: dict[str, str] = {
             "DATA hub.validation: default",
             "OPTIMIZERS muon.hidden_only: default",
             "PROBLEMS quadratic.draw_optimum: default",
+            "suite.tune[].runners_up: default",
             "suite.tune[].strategy: default",
             "teleport_bench.Network keys.all_reduce: default",
             "teleport_bench.Network keys.form: default",

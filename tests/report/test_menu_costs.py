@@ -69,3 +69,16 @@ def test_wrong_costs_only_reach_the_page_and_a_check_names_them(folder, report):
     done, _, _ = report("--check")
     assert done.code == 1
     assert f"{MENU_FILE}: differs: remove it" in done.out
+
+
+def test_a_suite_that_borrows_runs_borrows_their_costs(
+    finished, folder, report, bench, monkeypatch
+):
+    report()
+    mine = folder.parents[1] / "mine.toml"
+    mine.write_text(f'title = "Mine"\nruns_from = "{(finished / "suite.toml").as_posix()}"\n')
+    monkeypatch.setattr(results, "simulate_planned", None)
+    done = bench("report", mine, "--out", folder.parent)
+    assert done.code == 0, done.err
+    costs = (each / MENU_FILE for each in (folder.with_name("mine"), folder))
+    assert next(costs).read_bytes() == next(costs).read_bytes()
