@@ -120,7 +120,7 @@ def _on_winners(standings: Standings, placed: list[Entry]) -> Iterator[str]:
     yield f"{listed(names, MAX_NAMED)} {'wins' if len(names) == 1 else 'are tied for first'}."
     reference = next((entry for entry in standings.entries if entry.is_reference), None)
     if reference and is_ahead(advantage(standings.task, reference, best)):
-        comparison = _compared(standings, reference, best)
+        comparison = compared(standings, reference, best)
         yield f"{in_prose(reference.label)}, which is not ranked, is {comparison}."
         if are_same_algorithm(standings.task, reference, best):
             yield f"They are the same algorithm: {SAME}."
@@ -141,19 +141,19 @@ def _on_subject(standings: Standings, placed: list[Entry]) -> Iterator[str]:
     if (dsgd := by_key.get(REFERENCE)) and are_same_algorithm(standings.task, subject, dsgd):
         text += f". On the complete graph it is the same algorithm as {dsgd.label}: {SAME}"
     elif dsgd:
-        text += f", and is {_compared(standings, subject, dsgd)}"
+        text += f", and is {compared(standings, subject, dsgd)}"
     yield f"{text}."
     if dsgd and is_ahead(advantage(standings.task, subject, dsgd)):
         # A lead over the usual baseline alone could flatter, so name the best form of it too.
         forms = (each for each in placed if each.is_baseline and each.label.startswith(dsgd.label))
         if (strongest := next(forms, dsgd)) is not dsgd:
-            yield f"It is {_compared(standings, subject, strongest)}."
+            yield f"It is {compared(standings, subject, strongest)}."
     variant = next(entry for entry in placed if entry.key.startswith(SUBJECT) and not entry.fixed)
     if is_ahead(advantage(standings.task, variant, subject)):
         yield f"Its variant `{variant.method}` has rank {standings.describe(variant.label)}."
 
 
-def _compared(standings: Standings, a: Entry, b: Entry) -> str:
+def compared(standings: Standings, a: Entry, b: Entry) -> str:
     """Say whether a is ahead of b, behind it or tied with it, with the interval."""
     task = standings.task
     for words, gain in (("ahead of", advantage(task, a, b)), ("behind", advantage(task, b, a))):

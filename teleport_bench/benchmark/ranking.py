@@ -14,10 +14,10 @@ from teleport_bench.benchmark.findings import as_html, findings, overview_table
 from teleport_bench.benchmark.own_tasks import OwnTask
 from teleport_bench.benchmark.picture import rank_picture
 from teleport_bench.benchmark.ranks import Standings, mean_ranks
-from teleport_bench.report.build import template
+from teleport_bench.benchmark.summary import result_lines
 from teleport_bench.report.drawing import PLAIN, Drawing
 from teleport_bench.report.file_names import PAGE
-from teleport_bench.report.page_data import with_data
+from teleport_bench.report.page import render_page
 from teleport_bench.report.ranks import Place
 from teleport_bench.report.table import Table, in_prose, listed
 from teleport_bench.suite.styles import StyleSpec
@@ -119,9 +119,11 @@ class Ranking:
             files |= table.files(points=self.look.points)
         has_own = any(isinstance(each.task, OwnTask) for each in self.standings)
         labels = self._new or ["the baselines" if has_own else "the built-in methods"]
-        explorer = explorer_of_tasks(self.standings, self.look)
-        page = template("ranking.html.j2").render(
-            explorer=explorer,
+        page = render_page(
+            "ranking.html.j2",
+            files,
+            explorer=explorer_of_tasks(self.standings, self.look),
+            result=[*result_lines(self.standings)],
             title=f"The benchmark: {listed([*map(in_prose, labels)], len(labels))}",
             leading="overview" if self._with_findings else "places",
             findings={each.task.name: findings(each) for each in self._with_findings},
@@ -131,7 +133,7 @@ class Ranking:
             tables=self.tables.values(),
             about={each.task.name: each.task.source.get("about", "") for each in self.standings},
         )
-        return files | {PAGE: with_data(page, files, explorer=explorer)}
+        return files | {PAGE: page}
 
     def __repr__(self) -> str:
         return repr(next(iter(self.tables.values())))

@@ -1,4 +1,4 @@
-"""What `rank` prints at its end: for each new method a sentence, and a table of 80 columns."""
+"""The outcome of a ranking for each new method, as `rank` prints it and its page begins with it."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ from collections.abc import Iterator, Sequence
 
 from teleport_bench.benchmark import tables
 from teleport_bench.benchmark.entries import Entry
-from teleport_bench.benchmark.findings import RELATIONS
+from teleport_bench.benchmark.findings import RELATIONS, compared
 from teleport_bench.benchmark.own_tasks import OwnTask
 from teleport_bench.benchmark.ranks import UNRANKED, Standings, advantage
 from teleport_bench.core.errors import counted
 from teleport_bench.report.ranks import in_words, is_ahead
+from teleport_bench.report.results import grouped
 from teleport_bench.report.table import Cell, Table, in_prose
 
 HEADS = {"dsgd": "vs. D-SGD", "best": "vs. best"}
@@ -29,11 +30,28 @@ def summaries(standings: Sequence[Standings]) -> Iterator[Table]:
         if isinstance(each.task, OwnTask):
             rows = [{"method": entry.label} | _cells(each, entry) for entry in each.entries]
             yield Table.of(each.task.name, each.task.title, rows, HEADS)
-    new = _new_entries(standings)
-    for label in dict.fromkeys(entry.label for _, entry in new):
-        results = [(each, entry) for each, entry in new if entry.label == label]
+    for label, results in _by_new_method(standings).items():
         rows = [{"task": each.task.name} | _cells(each, entry) for each, entry in results]
         yield Table.of(label, _sentence(label, results), rows, HEADS)
+
+
+def result_lines(standings: Sequence[Standings]) -> Iterator[str]:
+    """Yield the sentence on each new method, followed by an indented line for each task."""
+    for label, results in _by_new_method(standings).items():
+        yield _sentence(label, results)
+        for each, entry in results:
+            rank = "not ranked"
+            if label in each.ranks:
+                rank = f"rank {each.ranks[label]} of {len(each.ranks)}"
+            best = each.best_baseline
+            against = f", {compared(each, entry, best)}" if best else ""
+            if each.dsgd and each.dsgd is not best:
+                against += f", and {compared(each, entry, each.dsgd)}"
+            yield f"  {each.task.name}:  {rank}{against}"
+
+
+def _by_new_method(standings: Sequence[Standings]) -> dict[str, list[tuple[Standings, Entry]]]:
+    return grouped(_new_entries(standings), lambda result: result[1].label)
 
 
 def _new_entries(standings: Sequence[Standings]) -> list[tuple[Standings, Entry]]:
@@ -45,8 +63,8 @@ def _sentence(label: str, results: Sequence[tuple[Standings, Entry]]) -> str:
     if len(results) == 1:
         return _sentence_on_one_task(label, *results[0])
     n_first = sum(each.is_first(label) for each, _ in results)
-    tasks = counted(n_first, "task") if n_first else "no task"
-    text = f"{in_prose(label)} is first or tied for first on {tasks}"
+    place = f"first or tied for first on {counted(n_first, 'task')}"
+    text = f"{in_prose(label)} is {place if n_first else 'not first on any task'}"
     against_dsgd = [
         is_ahead(advantage(each.task, entry, each.dsgd)) for each, entry in results if each.dsgd
     ]

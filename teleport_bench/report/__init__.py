@@ -6,7 +6,7 @@
 - items/: tables, figures, maps and claims
 - statistics.py, ranks.py, verdict.py: who is ahead
 - chart.py: the description of a figure, which chart_drawing.py and the page's charts.js draw
-- page.html.j2, page_data.py: the page, with the scripts beside them
+- page.py, page_data.py: the pages, with their templates and scripts beside them
 - overview.py: the page over all suites
 - table.py, latex_tables.py, drawing.py, style.py: rendering
 - loaded_results.py: `tb.load_results`

@@ -8,11 +8,12 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from teleport_bench.report.style import Style
 
 MARGIN = 0.05  # the fraction of a range that is added at each of its ends
+LABEL_MARGIN = 0.1  # one that leaves room for the labels of the outermost points
 MAX_EXPONENT = 300  # of the limits of a logarithmic axis, so that a margin does not overflow
 
 
@@ -49,6 +50,8 @@ class Line:
     """The indices of the points that are not joined to the one before."""
     texts: Sequence[str] = ()
     """A label beside each point, if they have any."""
+    names: Sequence[str] = ()
+    """What the page calls each point when a reader points at it, if its x does not say enough."""
     other_x: Mapping[str, Sequence[float]] = field(default_factory=dict)
     """Its x on those of the chart's `other_axes` on which that is known."""
 
@@ -74,8 +77,8 @@ class Chart:
 
     kind: Literal["curves", "finals", "points"]
     """Curves have a band for the spread, and the others a bar at each point. Finals stand at the
-    values of a setting, so figures for papers shift their lines apart a little. No line joins
-    points."""
+    values of a setting, so figures for papers shift their lines apart a little. Points stand
+    exactly at their x."""
     panels: Sequence[Panel]
     """Its panels, row by row."""
     legend: Mapping[str, Style]
@@ -108,20 +111,69 @@ def limits_of(
     return low - room, high + room
 
 
-def frontier_of(panel: Panel, sign: int) -> list[tuple[float, float]]:
-    """Return the corners of the steps through the points that no other beats at its x or before.
+class Contender(NamedTuple):
+    """A point that is on the frontier, unless one of some other lines is shown."""
 
-    Higher points are better if `sign` is 1, and lower ones if it is -1. With 0 there are no steps.
+    line: int
+    """The index of its line in the panel."""
+    point: int
+    """Its index in the line."""
+    beaten_by: frozenset[int]
+    """The lines with a point that is at least as good, at its x or before."""
+
+
+def contenders_of(panel: Panel, sign: int) -> list[Contender]:
+    """List the points that no other of their own line beats, by ascending x.
+
+    Higher points are better if `sign` is 1, and lower ones if it is -1. With 0 there are none.
     """
-    points = [(line.x[i], line.y[i]) for line in panel.lines for i in shown_points(line, panel.x)]
-    if not (sign and points):
-        return []
-    points.sort(key=lambda point: (point[0], -sign * point[1]))
-    corners = points[:1]
-    for x, y in points:
-        if sign * y > sign * corners[-1][1]:
-            corners += [(x, corners[-1][1]), (x, y)]
-    return [*corners, (points[-1][0], corners[-1][1])]
+    points = [
+        (line.x[i], -sign * line.y[i], n, i)
+        for n, line in enumerate(panel.lines)
+        for i in visible_points(line, panel)
+    ]
+    contenders = []
+    least: dict[int, float] = {}  # the lowest loss of each line so far
+    for _, loss, line, point in sorted(points) if sign else ():
+        beaten_by = frozenset(other for other in least if least[other] <= loss)
+        if line not in beaten_by:
+            contenders.append(Contender(line, point, beaten_by))
+            least[line] = loss
+    return contenders
+
+
+def frontier_of(panel: Panel, sign: int) -> list[tuple[float, float]]:
+    """Return the corners of the steps through the `contenders_of` a panel that nothing beats."""
+    corners: list[tuple[float, float]] = []
+    for line, i, beaten_by in contenders_of(panel, sign):
+        if not beaten_by:
+            x, y = panel.lines[line].x[i], panel.lines[line].y[i]
+            corners += [(x, corners[-1][1]), (x, y)] if corners else [(x, y)]
+    if corners:
+        corners.append((max(x for line in panel.lines for x in line.x), corners[-1][1]))
+    return corners
+
+
+def visible_points(line: Line, panel: Panel) -> list[int]:
+    """Return the indices of the points that the scales of both axes can show."""
+    return [i for i in shown_points(line, panel.x) if line.y[i] > 0 or not panel.y.log]
+
+
+NO_ZEROS = "Values of 0 are not on the logarithmic axis: "
+"""The beginning of a note, which the names of lines follow."""
+
+
+def note_on_zeros(panel: Panel, *, is_curve: bool) -> list[str]:
+    """Name the lines that lose points on a logarithmic axis, if there are any.
+
+    The start of a curve does not count, since all costs and the consensus error begin at 0.
+    """
+    names = [
+        line.name
+        for line in panel.lines
+        if {*range(is_curve, len(line.y))}.difference(visible_points(line, panel))
+    ]
+    return [NO_ZEROS + "; ".join(names)] if names else []
 
 
 def shown_points(line: Line, x_axis: Axis) -> list[int]:

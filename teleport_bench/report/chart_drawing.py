@@ -10,11 +10,19 @@ import numpy as np
 from matplotlib import ticker
 from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
-from matplotlib.transforms import ScaledTranslation
+from matplotlib.transforms import Affine2D, ScaledTranslation
 
-from teleport_bench.report.chart import Axis, Chart, Line, Panel, frontier_of, shown_points
+from teleport_bench.report.chart import (
+    Axis,
+    Chart,
+    Line,
+    Panel,
+    frontier_of,
+    note_on_zeros,
+    shown_points,
+)
 from teleport_bench.report.drawing import add_warning, panels, render
-from teleport_bench.report.point_labels import label_points
+from teleport_bench.report.point_labels import Pair, place_labels
 from teleport_bench.report.style import Style
 from teleport_bench.suite.styles import StyleSpec
 
@@ -55,7 +63,7 @@ def draw_chart(name: str, chart: Chart, look: StyleSpec, note: str | None) -> di
         def add_labels() -> None:
             for ax, panel in zip(grid, chart.panels, strict=True):
                 if any(line.texts for line in panel.lines):
-                    label_points(ax, panel, chart.legend, frontier_of(panel, chart.frontier))
+                    _label_points(ax, panel, chart)
 
         return render(figure, note, look, _legend(chart), chart.legend_title, add_labels)
 
@@ -74,14 +82,42 @@ def draw_panel(ax: Axes, panel: Panel, chart: Chart) -> None:
         _draw_points(ax, line, style, shift=(i - (len(panel.lines) - 1) / 2) * step)
     if corners := frontier_of(panel, chart.frontier):
         ax.plot(*zip(*corners, strict=True), zorder=1, **FRONTIER)
-    if chart.kind == "points" and panel.x.log and panel.x.limits:
+    if chart.kind == "points" and panel.x.log and panel.x.limits and panel.x.ticks is None:
         low, high = panel.x.limits
         if high < low * (100 if chart.panels[1:] else 1000):  # it has few powers of ten
             ax.xaxis.set_major_locator(ticker.LogLocator(subs=(1, 3)))
     for value in panel.targets:
         ax.axhline(value, zorder=1, **TARGET)
-    if panel.notes:
-        add_warning(ax, panel.notes)
+    if notes := [*panel.notes, *note_on_zeros(panel, is_curve=chart.kind == "curves")]:
+        add_warning(ax, notes)
+
+
+def _label_points(ax: Axes, panel: Panel, chart: Chart) -> None:
+    """Write the texts of a panel's points, once its layout is final."""
+    to_points = Affine2D().translate(*-ax.bbox.min).scale(72 / ax.figure.dpi)
+    look: dict[str, Any] = {"ha": "center", "va": "center", "fontsize": "x-small"}
+    look |= {"parse_math": False, "in_layout": False}
+
+    def measure(text: str) -> Pair:
+        sample = ax.text(0, 0, text, **look)
+        box = sample.get_window_extent().transformed(to_points)
+        sample.remove()
+        return box.width, box.height
+
+    others = (each.get_window_extent() for each in (*ax.texts, ax.get_legend()) if each)
+    taken = [tuple(box.transformed(to_points).extents) for box in others]
+    area = ax.bbox.transformed(to_points)
+    from_data = ax.transData + to_points
+    to_data = from_data.inverted().transform
+    for label in place_labels(panel, chart.frontier, (area.width, area.height), measure, taken):
+        line = panel.lines[label.line]
+        at = from_data.transform((line.x[label.point], line.y[label.point]))
+        colour = chart.legend[line.name].colour
+        x, y = to_data(at + label.shift)
+        ax.text(x, y, line.texts[label.point], color=colour, **look)
+        if label.leader:
+            path = to_data(np.array([at, at + label.leader]))
+            ax.plot(*path.T, color=colour, linewidth=0.4, zorder=1.5)
 
 
 def set_axis(ax: Axes, side: str, axis: Axis) -> None:

@@ -7,8 +7,8 @@ const SYMBOLS = {
 };
 const ROOM = { left: 64, right: 14, top: 38, bottom: 52 }; // around a panel, in pixels
 const MIN_PANEL = 240, USUAL_PANEL = 310, MAX_PANEL = 640, LETTER = 6.6; // widths in pixels
-const LABELLED_HEIGHT = 440; // of a panel whose points have labels, in pixels
 const LINE_WIDTH = 1.8, FONT = "system-ui, sans-serif";
+const NOTE = { xref: "paper", yref: "paper", xanchor: "left", yanchor: "top", xshift: 4, align: "left", showarrow: false, font: { size: 11, color: "#555" } };
 
 // Plotly reads tags and entities in all texts.
 const plain = (text) => text.replaceAll("&", "&amp;").replaceAll("<", "&lt;").replaceAll(">", "&gt;");
@@ -18,6 +18,7 @@ function wrapped(text, width) {
   const lines = text.match(new RegExp(`\\S.{0,${most - 1}}(?=\\s|$)|\\S{${most}}`, "gu")) ?? [];
   return lines.map(plain).join("<br>");
 }
+const heightOf = (note) => (note ? 15 * note.split("<br>").length : 0); // in pixels
 function written(value) {
   const isUsual = value === 0 || (Math.abs(value) >= 1e-3 && Math.abs(value) < 1e15);
   return isUsual ? value.toLocaleString("en", { maximumFractionDigits: 10 }) : value.toExponential();
@@ -25,11 +26,21 @@ function written(value) {
 const dashesOf = (method) => method.dashes.map((length) => LINE_WIDTH * length);
 
 // The grid of panels within a width. It keeps the suite's columns, unless they would be too narrow.
-function gridOf({ panels, columns: wanted, frontier }, room) {
-  const most = Math.max(1, Math.floor(room / USUAL_PANEL)), count = Math.max(1, panels.length);
-  const columns = wanted && room / wanted >= MIN_PANEL ? wanted : Math.ceil(count / Math.ceil(count / most));
-  const cell = Math.min(room / columns, MAX_PANEL), rowHeight = Math.round(frontier ? LABELLED_HEIGHT : 90 + 0.55 * cell);
-  return { columns, cell, rowHeight, width: cell * columns, height: rowHeight * Math.ceil(count / columns) };
+function gridOf({ panels, columns: wanted, layouts }, room) {
+  const sides = ROOM.left + ROOM.right, least = layouts && layouts.widths[0] + sides;
+  const most = Math.max(1, Math.floor(room / (least || USUAL_PANEL))), count = Math.max(1, panels.length);
+  const columns = wanted && room / wanted >= (least || MIN_PANEL) ? wanted : Math.ceil(count / Math.ceil(count / most));
+  // Labels of points have their places for some widths only.
+  const cell = layouts ? sides + (layouts.widths.findLast((width) => width + sides <= room / columns) ?? layouts.widths[0]) : Math.min(room / columns, MAX_PANEL);
+  const inner = { width: cell - sides, height: layouts?.height ?? Math.round(90 + 0.55 * cell) - ROOM.top - ROOM.bottom };
+  // Notes stand below their panel, and its row grows to hold them.
+  const inLines = (texts = []) => texts.map((text) => wrapped(text, cell - 8)).join("<br>");
+  const notes = panels.map((panel) => [inLines(panel.notes), inLines(panel.remarks)]), tops = [0];
+  for (let first = 0; first < count; first += columns) {
+    const below = Math.max(0, ...notes.slice(first, first + columns).map(([warnings, remarks]) => heightOf(warnings) + heightOf(remarks)));
+    tops.push(tops.at(-1) + ROOM.top + inner.height + ROOM.bottom + (below && below + 6));
+  }
+  return { columns, cell, inner, notes, tops, width: cell * columns, height: tops.at(-1) };
 }
 
 // An axis that has some values, and a length in pixels.
@@ -58,16 +69,19 @@ function axisLayout(axis, values, length, isUpright) {
 function tooltip(line, i, method, panel, together) {
   const [low, high] = [line.low[i], line.high[i]];
   const spread = low === null ? " or more, not reached by all" : low === high ? "" : ` [${written(low)}, ${written(high)}]`;
-  const name = [method.label, line.texts?.[i]].filter(Boolean).join(", "), value = written(line.y[i]) + spread;
+  const name = [method.label, line.texts?.[i] ?? line.names?.[i]].filter(Boolean).join(", "), value = written(line.y[i]) + spread;
   if (together) return `${plain(name)}: ${value}`;
   const tick = panel.x.ticks?.find(([at]) => at === line.x[i]);
   const place = panel.x.ticks?.length === 0 ? panel.x.label : `${panel.x.label}: ${tick?.[1] ?? written(line.x[i])}`;
   return [name, value, place].map((text) => wrapped(text, 170)).join("<br>");
 }
 
+// Whether a point has a value of 0 or less on a logarithmic axis.
+const isOffScale = (line, i, panel) => ["x", "y"].some((side) => panel[side].log && line[side][i] !== null && line[side][i] <= 0);
+
 function tracesOf(line, method, panel, { isCurve, together }) {
-  const shown = line.x.map((_, i) => i).filter((i) => line.x[i] !== null && line.y[i] !== null && !(panel.x.log && line.x[i] <= 0));
-  const points = shown.flatMap((i) => (line.breaks?.includes(i) ? [null, i] : [i])); // a null interrupts the line
+  const shown = line.x.map((_, i) => i).filter((i) => line.x[i] !== null && line.y[i] !== null && !isOffScale(line, i, panel));
+  const points = shown.flatMap((i, n) => (line.breaks?.includes(i) || (n && isOffScale(line, i - 1, panel)) ? [null, i] : [i])); // a null interrupts the line
   const each = (value) => points.map((i) => (i === null ? null : value(i)));
   const symbol = SYMBOLS[method.marker] ?? "circle", every = isCurve ? Math.ceil(shown.length / 6) : 1;
   const trace = {
@@ -93,39 +107,36 @@ function tracesOf(line, method, panel, { isCurve, together }) {
 
 // The arguments of Plotly for a chart, within a width in pixels.
 function plotOf(chart, room) {
-  const { columns, cell, rowHeight, width, height } = gridOf(chart, room);
-  const inner = { width: cell - ROOM.left - ROOM.right, height: rowHeight - ROOM.top - ROOM.bottom };
+  const { columns, cell, inner, notes, tops, width, height } = gridOf(chart, room);
+  const isTouch = matchMedia("(pointer: coarse)").matches;
   // One box lists all methods only if their points stand at the same x, and if it has room.
   const hasCommonX = ({ lines }) => lines.every((line) => String(line.x) === String(lines[0].x)) && lines.length <= 8;
-  const together = width >= 600 && !chart.frontier && chart.panels.every(hasCommonX);
+  const together = width >= 600 && !chart.layouts && chart.panels.every(hasCommonX);
   const data = [];
   const layout = {
     width, height, margin: { l: 0, r: 0, t: 0, b: 0, autoexpand: false }, font: { family: FONT, size: 12, color: "#333" },
-    showlegend: false, annotations: [], shapes: [], hovermode: together ? "x unified" : "closest", hoverdistance: 30,
+    showlegend: false, annotations: [], shapes: [], hovermode: together ? "x unified" : "closest", hoverdistance: isTouch ? -1 : 30, // a tap finds the nearest point
     hoverlabel: { bgcolor: "#fff", font: { color: "#222", size: 12 }, align: "left" },
-    dragmode: matchMedia("(pointer: coarse)").matches ? false : "zoom", // a finger scrolls the page
+    dragmode: isTouch ? false : "zoom", // a finger scrolls the page
   };
   const inLegend = new Set();
   chart.panels.forEach((panel, n) => {
     const id = (side, index = n) => side + (index ? index + 1 : "");
-    const left = (n % columns) * cell + ROOM.left, top = Math.floor(n / columns) * rowHeight + ROOM.top;
+    const left = (n % columns) * cell + ROOM.left, top = tops[Math.floor(n / columns)] + ROOM.top;
     const domains = { x: [left / width, (left + inner.width) / width], y: [1 - (top + inner.height) / height, 1 - top / height] };
     for (const [side, other, length] of [["x", "y", inner.width], ["y", "x", inner.height]]) {
       const sharing = chart.panels.filter((each) => each[side].group === panel[side].group);
       const values = sharing.flatMap(({ lines }) => lines.flatMap((line) => line[side]));
       const axis = { ...axisLayout(panel[side], values, length, side === "y"), domain: domains[side], anchor: id(other) };
-      if (chart.frontier) axis.range ??= rangeOf(sharing, side, panel[side].log);
       if (panel[side].group !== n) axis.matches = id(side, panel[side].group);
       layout[id(`${side}axis`)] = axis;
     }
     Object.assign(layout[id("xaxis")], { spikethickness: 1, spikecolor: "#888", hoverformat: ",~r" });
     const onAxes = { xaxis: id("x"), yaxis: id("y") };
     data.push({ type: "scatter", x: [], y: [], showlegend: false, ...onAxes }); // or Plotly leaves out an empty panel
-    if (chart.frontier) {
-      const corners = frontierOf(panel, chart.frontier), ranges = { x: layout[id("xaxis")].range, y: layout[id("yaxis")].range };
-      const steps = { x: corners.map(([x]) => x), y: corners.map(([, y]) => y), line: { color: "#666", width: 1 } };
-      data.push({ type: "scatter", mode: "lines", name: FRONTIER, showlegend: n === 0, hoverinfo: "skip", ...steps, ...onAxes });
-      layout.annotations.push(...labelsOfPoints(panel, chart.methods, corners, ranges, inner).map((label) => ({ ...label, xref: id("x"), yref: id("y") })));
+    if (chart.layouts) {
+      data.push({ ...stepsOf(panel), showlegend: n === 0, ...onAxes });
+      layout.annotations.push(...labelsOfPoints(panel, chart, inner.width).map((label) => ({ ...label, xref: id("x"), yref: id("y") })));
     }
     for (const line of panel.lines) {
       for (const trace of tracesOf(line, chart.methods[line.method], panel, { isCurve: chart.kind === "curves", together })) {
@@ -135,27 +146,13 @@ function plotOf(chart, room) {
     }
     const inPanel = { xref: `${id("x")} domain`, yref: `${id("y")} domain`, showarrow: false, yanchor: "bottom" };
     if (panel.title) layout.annotations.push({ ...inPanel, x: 0.5, y: 1, xanchor: "center", text: wrapped(panel.title, inner.width + 2 * ROOM.right) });
-    if (panel.notes.length) {
-      const text = panel.notes.map((note) => wrapped(note, 1.15 * inner.width)).join("<br>");
-      layout.annotations.push({ ...inPanel, x: 0, y: 0, xanchor: "left", align: "left", font: { size: 10, color: "#a00000" }, text });
-    }
+    const [warnings, remarks] = notes[n], below = { ...NOTE, x: (left - ROOM.left) / width, y: 1 - (top + inner.height + ROOM.bottom) / height };
+    if (warnings) layout.annotations.push({ ...below, text: warnings, font: { ...NOTE.font, color: "#a00000" } });
+    if (remarks) layout.annotations.push({ ...below, text: remarks, yshift: -heightOf(warnings) });
     for (const y of panel.targets) {
       layout.shapes.push({ type: "line", xref: inPanel.xref, yref: id("y"), x0: 0, x1: 1, y0: y, y1: y, line: { color: "#666", width: 1, dash: "dot" } });
     }
   });
-  // Without the bar of buttons, none of which may upload a chart.
-  return { data, layout, config: { displayModeBar: false, showSendToCloud: false, showTips: false, doubleClick: "reset+autosize", showAxisDragHandles: false } };
-}
-
-// The content of an "svg" or "png" file with what a plot shows, zoom included, and with a legend.
-async function imageOf(plot, format) {
-  const { width, height } = plot.layout, names = plot.data.filter((trace) => trace.showlegend).map((trace) => trace.name);
-  const beside = 60 + LETTER * 1.1 * Math.max(0, ...names.map((name) => name.length)), below = Math.max(0, 20 * names.length + ROOM.top - height);
-  const layout = {
-    ...structuredClone(plot.layout), showlegend: true, margin: { ...plot.layout.margin, r: beside, b: below },
-    legend: { x: 1, xanchor: "left", y: 1 - ROOM.top / height, yanchor: "top", tracegroupgap: 0, maxheight: height + below },
-  };
-  const size = { width: width + beside, height: height + below, scale: format === "png" ? 2 : 1 };
-  const image = await Plotly.toImage({ data: plot.data, layout }, { format, imageDataOnly: true, ...size });
-  return format === "svg" ? image : bytesOf(image);
+  // Without the bar of buttons, none of which may upload a chart. Plotly's own double click would rescale one that is not zoomed.
+  return { data, layout, config: { displayModeBar: false, showSendToCloud: false, showTips: false, doubleClick: false, showAxisDragHandles: false } };
 }

@@ -16,6 +16,7 @@ CLAIMS_FILE = "claims.json"
 SCORES_FILE = "tables/scores.csv"  # of a ranking
 BASELINES = "baselines.json"  # the settings and scores of the methods on the leaderboard
 FAILURES = "failures.jsonl"  # the machine and the failed cases of a benchmark, if any failed
+CASES = "cases-"  # begins the name of the figure of a claim that no other figure shows
 DEFAULT_TABLE = "results"  # what a report shows if its suite has no table
 
 FORMS = {"tables": (".md", ".csv", ".tex"), "figures": (".svg", ".png", ".pdf", ".pgf", ".csv")}
@@ -25,7 +26,7 @@ OF_EVERY_SUITE = (
     *(SUITE_FILE, RECORDS_FILE, CHANGED_DATA_FILE, ACCEPTED_FILE, MENU_FILE, PAGE, RUNS_FILE),
     *(f"slurm/{job}.sh" for job in ("tuning", "reported", "report")),
 )
-OF_EVERY_BENCHMARK = ("benchmark.json", "benchmark.csv", FAILURES)
+OF_EVERY_BENCHMARK = ("benchmark.json", "benchmark.csv", PAGE, FAILURES)
 
 
 def files_of(kind: str, name: str) -> list[str]:
@@ -44,6 +45,7 @@ def files_of_results(suite: Suite) -> Iterator[str]:
     of_items = [(kind, n) for item in suite.spec.items for kind in item.files for n in item.names]
     if not any(kind == "table" for kind, _ in of_items):
         of_items.append(("table", DEFAULT_TABLE))
+    of_items += [("figure", CASES + name) for claim in suite.spec.claim for name in claim.names]
     for kind, name in (*of_items, *added_files(suite.spec)):
         yield from files_of(kind, name)
 

@@ -16,15 +16,18 @@ function addressOf(place) {
   return `#${place}${query && "?" + query}`;
 }
 // Keep the choices in an item, by key; null is the default. The address then leads to that item.
-function remember(place, choices) {
+// Back returns to the view before, unless this only corrects the last choice.
+function remember(place, choices, isCorrection = false) {
   for (const [key, value] of Object.entries(choices)) {
     if (value === null) state.delete(key); else state.set(key, value);
   }
   anchor = place;
-  history.replaceState(null, "", addressOf(anchor));
+  history[isCorrection ? "replaceState" : "pushState"](null, "", addressOf(anchor));
 }
 function goToAnchor() {
-  document.getElementById(anchor)?.scrollIntoView();
+  const target = document.getElementById(anchor), folded = target?.nextElementSibling;
+  if (folded?.matches("details.folded")) folded.open = true;
+  target?.scrollIntoView();
 }
 readAddress();
 addEventListener("hashchange", () => {

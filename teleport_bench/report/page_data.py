@@ -14,9 +14,10 @@ from typing import Any
 
 from matplotlib.markers import MarkerStyle
 
-from teleport_bench.report.chart import Axis, Chart, Line
+from teleport_bench.report.chart import NO_ZEROS, Axis, Chart, Line
 from teleport_bench.report.drawing import Drawing
 from teleport_bench.report.items.explorer import Explorer
+from teleport_bench.report.point_views import dump_point_views
 from teleport_bench.report.style import Style
 
 PLACE = "<!-- data -->"  # where a page's template wants them
@@ -28,20 +29,12 @@ def with_data(
     files: Mapping[str, bytes],
     drawings: Sequence[Drawing] = (),
     explorer: Explorer | None = None,
+    note: str | None = None,
 ) -> bytes:
-    """Complete a rendered page, so that it needs no other file.
-
-    Args:
-        page: The HTML, with `PLACE` before its scripts.
-        files: The other files of the report by path. The page can save those that it links to.
-        drawings: Its figures. The page draws those that have a chart by itself.
-        explorer: All curves of the suite.
-
-    Returns:
-        The content of the page's file.
-    """
+    """Put the arguments of `render_page` at the `PLACE` of a rendered page."""
     charts = {each.name: _dump_chart(each.chart) for each in drawings if each.chart}
-    content = {"charts": charts, "explorer": explorer and _dump_explorer(explorer)}
+    content: dict[str, Any] = {"charts": charts, "explorer": explorer and _dump_explorer(explorer)}
+    content |= {"note": note or "", "no_zeros": NO_ZEROS}
     linked = {path: data for path, data in files.items() if f'href="{path}"' in page}
     packed = {
         "data": _pack(_to_json(content).encode()),
@@ -91,7 +84,7 @@ def _dump_chart(chart: Chart) -> dict[str, Any]:
             "lines": [
                 {"method": methods[line.name], "x": _numbers(line.x), "other_x": _other_x(line)}
                 | _dump_values(line)
-                | {"breaks": line.breaks, "texts": line.texts}
+                | {"breaks": line.breaks, "texts": line.texts, "names": line.names}
                 for line in panel.lines
             ],
             "notes": panel.notes,
@@ -104,7 +97,7 @@ def _dump_chart(chart: Chart) -> dict[str, Any]:
         "panels": panels,
         "columns": chart.n_columns,
         "x": chart.x,
-        "frontier": chart.frontier,
+        "layouts": dump_point_views(chart) if chart.frontier else None,
         "axes": {name: _dump_axis(axis) for name, axis in chart.other_axes.items()},
     } | _dump_legend(chart.legend, chart.legend_title)
 
@@ -121,9 +114,11 @@ def _dump_explorer(explorer: Explorer) -> dict[str, Any]:
                 places.append(other_x)
             lines[metric] = {"places": places.index(other_x)} | _dump_values(line)
         about = {"method": methods[each.method], "at": each.at, "notes": each.notes}
+        about["phrases"] = each.phrases
         curves.append(about | {"places": places, "lines": lines})
     return {
         "curves": curves,
+        "initial": explorer.initial,
         "settings": [{"key": key} | each._asdict() for key, each in explorer.settings.items()],
         "metrics": {name: _dump_axis(axis) for name, axis in explorer.metrics.items()},
         "axes": {name: _dump_axis(axis) for name, axis in explorer.axes.items()},
@@ -152,6 +147,8 @@ def _dump_legend(legend: Mapping[str, Style], title: str) -> dict[str, Any]:
 
 def _outline(marker: str) -> str:
     """Return the SVG path of a marker of matplotlib, about 1 wide, for the page's legend."""
+    if not marker:
+        return ""
     style: Any = MarkerStyle(marker)
     polygons = style.get_path().to_polygons(style.get_transform().frozen().scale(100, -100))
     corners = ([f"{x / 100:.2f} {y / 100:.2f}" for x, y in polygon] for polygon in polygons)

@@ -1,104 +1,165 @@
-"""Places the labels of points so that they cover nothing. points.js does so on the page."""
+"""Places the labels of points so that they cover nothing, for papers and for the page."""
 
 from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-import numpy as np
-from matplotlib.axes import Axes
-from matplotlib.transforms import Bbox
+from teleport_bench.report.chart import Axis, Panel, frontier_of, visible_points
 
-from teleport_bench.report.chart import Panel, shown_points
-from teleport_bench.report.style import Style
-
-MARKER = 3.8  # half the width of a marker, in points
-PADDING = 0.6  # around a label, in points
+MARKER = 3.8  # half the width of a marker; all lengths are in points
+PADDING = 0.6  # around a label
 N_DOTS = 10  # that stand for the line between a point and its label
+NEIGHBOURHOOD = 15  # within which other points make a place crowded
 
 DISTANCES = (4.5, 11, 18, 27, 38, 52, 70)
-"""How far a label may be from its point, in points. Beyond the first, a thin line joins them."""
+"""How far a label may be from its point. Beyond the first, a thin line joins them."""
 
 ANGLES = (0, 180, 45, -45, 135, -135, 90, -90, 22, -22, 158, -158, 68, -68, 112, -112)
 """The directions in which it may lie, the preferred ones first, in degrees from the right."""
 
+DIRECTIONS = [(math.cos(angle), math.sin(angle)) for angle in map(math.radians, ANGLES)]
 
-class Place(NamedTuple):
-    """Where a label may stand, in pixels."""
-
-    box: Bbox
-    leader: list[Bbox]
-    """Dots along the line from its point; none if it is near enough without one."""
+Pair = tuple[float, float]
+Box = tuple[float, float, float, float]
+"""Left, bottom, right and top, from the lower left corner of a panel."""
 
 
-def label_points(
-    ax: Axes, panel: Panel, legend: Mapping[str, Style], frontier: list[tuple[float, float]]
-) -> None:
-    """Write each point's text at the nearest free place of a panel whose layout is final.
+class Label(NamedTuple):
+    """The place of a point's text."""
+
+    line: int
+    """The index of its line in the panel."""
+    point: int
+    """The index of its point in the line."""
+    shift: Pair
+    """From the point to the centre of the text, to the right and up."""
+    leader: Pair | None
+    """From the point to the end of a line to the text; None if that is near enough without one."""
+
+
+class _Place(NamedTuple):
+    """Where a label may stand."""
+
+    box: Box
+    shift: Pair
+    leader: Pair | None
+
+
+def place_labels(
+    panel: Panel, sign: int, size: Pair, measure: Callable[[str], Pair], taken: Iterable[Box] = ()
+) -> list[Label]:
+    """Give each point's text the nearest free place.
 
     A label covers no marker and no text, and a line only if it must. Without room it is left out.
+
+    Args:
+        panel: The panel, whose axes have limits.
+        sign: The `frontier` of its chart.
+        size: The width and height of the area between its axes.
+        measure: Returns the width and height of a text.
+        taken: Where other texts stand.
+
+    Returns:
+        The labels that have found a place.
     """
-    pixels = ax.figure.dpi / 72  # of a point
-    to_pixels = ax.transData.transform
-    steps = itertools.pairwise(map(to_pixels, frontier))
-    strokes = [Bbox([np.minimum(a, b), np.maximum(a, b)]) for a, b in steps]
-    written = [each.get_window_extent() for each in (*ax.texts, ax.get_legend()) if each]
-    markers = []
-    labels: list[tuple[np.ndarray, str, str]] = []
-    for line in panel.lines:
-        for i in shown_points(line, panel.x):
-            at = to_pixels((line.x[i], line.y[i]))
-            if not ax.bbox.contains(*at):
-                continue
-            ends = (line.y[i] if end is None else end for end in (line.low[i], line.high[i]))
-            strokes.append(Bbox([to_pixels((line.x[i], y)) for y in ends]).padded(2 * pixels, 0))
-            markers.append(Bbox([at, at]).padded(MARKER * pixels))
-            if line.texts and line.texts[i]:
-                labels.append((at, line.texts[i], legend[line.name].colour))
 
-    def crosses(place: Place) -> bool:
-        """Tell whether a label would lie on a line, or its own line on another label or point."""
-        dots = place.leader
-        others = [*written, *(each for each in markers if dots and not each.overlaps(dots[0]))]
-        return any(map(place.box.overlaps, strokes)) or any(
-            dot.overlaps(other) for dot in dots for other in others
-        )
+    def position(x: float, y: float) -> Pair:
+        return size[0] * _fraction(x, panel.x), size[1] * _fraction(y, panel.y)
 
-    to_data = ax.transData.inverted().transform
+    def is_inside(box: Box) -> bool:
+        return box[0] >= 0 and box[1] >= 0 and box[2] <= size[0] and box[3] <= size[1]
+
+    corners = itertools.starmap(position, frontier_of(panel, sign))
+    strokes = [_between(*step) for step in itertools.pairwise(corners)]
+    written = [*taken]
+    points: dict[tuple[int, int], Pair] = {}
+    for n, line in enumerate(panel.lines):
+        for i in visible_points(line, panel):
+            at = position(line.x[i], line.y[i])
+            if is_inside(_around(at)):
+                points[n, i] = at
+                ends = (line.y[i] if end is None else end for end in (line.low[i], line.high[i]))
+                left, bottom, right, top = _between(*(position(line.x[i], y) for y in ends))
+                strokes.append((left - 2, bottom, right + 2, top))
+    markers = [_around(at, MARKER, MARKER) for at in points.values()]
+
+    def count_neighbours(key: tuple[int, int]) -> int:
+        return len([*_overlapping(_around(points[key], NEIGHBOURHOOD, NEIGHBOURHOOD), markers)])
+
+    labels = []
     # Points with close neighbours have the fewest free places, so they choose first.
-    labels.sort(key=lambda label: -Bbox([label[0]] * 2).padded(15 * pixels).count_overlaps(markers))
-    for at, text, colour in labels:
-        label = ax.text(0, 0, text, ha="center", va="center", fontsize="x-small", color=colour)
-        label.set(parse_math=False, in_layout=False)
-        width, height = label.get_window_extent().padded(PADDING * pixels).size
-        free = [
-            place
-            for place in _places(at, (width, height), pixels)
-            if all(map(ax.bbox.contains, place.box.intervalx, place.box.intervaly, strict=True))
-            and not place.box.count_overlaps([*markers, *written])
-        ]
-        if not free:
-            label.remove()
+    for n, i in sorted(points, key=count_neighbours, reverse=True):
+        texts = panel.lines[n].texts
+        if not (texts and texts[i]):
             continue
-        box, leader = next(itertools.filterfalse(crosses, free), free[0])
-        written.append(box)
-        strokes += leader
-        label.set_position(tuple(to_data(box.get_points().mean(axis=0))))
-        if leader:
-            path = to_data(np.array([at, leader[-1].min]))
-            ax.plot(*path.T, color=colour, linewidth=0.4, zorder=1.5)
+        at = points[n, i]
+        covered = [*written, *markers]
+        free = (
+            place
+            for place in _places(at, measure(texts[i]))
+            if is_inside(place.box) and not any(_overlapping(place.box, covered))
+        )
+        others = [*written, *(box for box in markers if not any(_overlapping(_around(at), [box])))]
+        if place := _first_uncrossed(free, at, strokes, others):
+            written.append(place.box)
+            strokes += _dots(at, place.leader)
+            labels.append(Label(n, i, place.shift, place.leader))
+    return labels
 
 
-def _places(at: np.ndarray, size: tuple[float, float], pixels: float) -> Iterator[Place]:
+def _first_uncrossed(
+    places: Iterable[_Place], at: Pair, strokes: Sequence[Box], others: Sequence[Box]
+) -> _Place | None:
+    """Return the first place that is on no stroke, and whose line meets no other; or the first."""
+    first = None
+    for place in places:
+        first = first or place
+        if any(_overlapping(place.box, strokes)):
+            continue
+        if not any(any(_overlapping(dot, others)) for dot in _dots(at, place.leader)):
+            return place
+    return first
+
+
+def _places(at: Pair, size: Pair) -> Iterator[_Place]:
     """Yield the places that a label of some size may have, the nearest first."""
-    for distance, angle in itertools.product(DISTANCES, map(math.radians, ANGLES)):
-        across, up = math.cos(angle), math.sin(angle)
-        end = at[0] + distance * pixels * across, at[1] + distance * pixels * up
+    half = size[0] / 2 + PADDING, size[1] / 2 + PADDING
+    for distance, (across, up) in itertools.product(DISTANCES, DIRECTIONS):
+        end = distance * across, distance * up
         # The box touches `end` with the side or the corner that faces the point.
         longer = max(abs(across), abs(up))
-        left = end[0] + (across / longer - 1) * size[0] / 2
-        bottom = end[1] + (up / longer - 1) * size[1] / 2
-        dots = np.linspace(at, end, N_DOTS if distance > DISTANCES[0] else 0)
-        yield Place(Bbox.from_bounds(left, bottom, *size), [Bbox([dot, dot]) for dot in dots])
+        shift = end[0] + across / longer * half[0], end[1] + up / longer * half[1]
+        box = _around((at[0] + shift[0], at[1] + shift[1]), *half)
+        yield _Place(box, shift, end if distance > DISTANCES[0] else None)
+
+
+def _dots(at: Pair, leader: Pair | None) -> list[Box]:
+    """Return dots along the line from a point to its label."""
+    if leader is None:
+        return []
+    shares = (n / (N_DOTS - 1) for n in range(N_DOTS))
+    return [_around((at[0] + share * leader[0], at[1] + share * leader[1])) for share in shares]
+
+
+def _fraction(value: float, axis: Axis) -> float:
+    """Return where a value lies on an axis: at 0 for its lower limit, and at 1 for its upper."""
+    low, high = axis.limits or (0.0, 1.0)
+    if axis.log:  # an error bar may reach below 0, and so leave the panel
+        value, low, high = map(math.log, (value if value > 0 else low / 2, low, high))
+    return (value - low) / (high - low)
+
+
+def _around(centre: Pair, across: float = 0.0, up: float = 0.0) -> Box:
+    return centre[0] - across, centre[1] - up, centre[0] + across, centre[1] + up
+
+
+def _between(a: Pair, b: Pair) -> Box:
+    return min(a[0], b[0]), min(a[1], b[1]), max(a[0], b[0]), max(a[1], b[1])
+
+
+def _overlapping(box: Box, others: Iterable[Box]) -> Iterator[Box]:
+    left, bottom, right, top = box
+    return (b for b in others if left <= b[2] and b[0] <= right and bottom <= b[3] and b[1] <= top)

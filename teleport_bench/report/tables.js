@@ -1,19 +1,28 @@
 // Tables that sort, keep the names of their rows in view, and can be copied.
 "use strict";
 
+const UNITS = { ns: 1e-9, µs: 1e-6, us: 1e-6, ms: 1e-3, min: 60, h: 3600 }; // in seconds
+const PREFIXES = { k: 1e3, M: 1e6, G: 1e9, T: 1e12 }; // of bytes and of bits
+const NUMBER = /[-+]?\d*\.?\d+(?:e[-+]?\d+)?/.source;
+// A number may be a bound, have a divisor as in "1 / 4" but not "5 / 0 / 0", and have a unit.
+const VALUE = new RegExp(`^(?:at least|at most|[<>≤≥~\\s])*(${NUMBER})(?: ?/ ?(${NUMBER})(?![\\d.]| ?/))? ?([a-zA-Zµ]*)`);
+
+// The value with which a cell begins, or null if it begins with a word.
 function numberIn(cell) {
-  const number = cell.textContent.replace(/[×,]/g, "").replaceAll("−", "-").match(/^\s*>?\s*([-+]?[\d.]+(e[-+]?\d+)?)/);
-  return number ? +number[1] : null;
+  const [, number, divisor = 1, unit] = cell.textContent.replace(/[×,]/g, "").replaceAll("−", "-").match(VALUE) ?? [];
+  const factor = Object.hasOwn(UNITS, unit) ? UNITS[unit] : /^[kMGT](B|bit)$/.test(unit) ? PREFIXES[unit[0]] : 1;
+  return number === undefined ? null : (+divisor ? number / divisor : +number) * factor;
 }
 
-// Rows in the order of a column. Numbers are sorted by value, and words among them stay last.
+// Rows in the order of a column. Numbers are sorted by value; words and then empty cells follow them.
 function sorted(rows, column, sign) {
-  const numbers = new Map(rows.map((row) => [row, numberIn(row.cells[column])]));
-  const isNumeric = [...numbers.values()].filter((value) => value !== null).length * 2 > rows.length;
-  return [...rows].sort((a, b) => {
-    if (!isNumeric) return sign * a.cells[column].textContent.trim().localeCompare(b.cells[column].textContent.trim(), "en", { numeric: true });
-    const [x, y] = [numbers.get(a), numbers.get(b)];
-    return x === null || y === null ? (x === null) - (y === null) : sign * (x - y);
+  const keys = new Map(rows.map((row) => {
+    const number = numberIn(row.cells[column]), text = row.cells[column].textContent.trim();
+    return [row, { number, text, kind: number !== null ? 0 : text ? 1 : 2 }];
+  }));
+  return [...rows].sort((first, second) => {
+    const [a, b] = [keys.get(first), keys.get(second)];
+    return a.kind - b.kind || sign * (a.number - b.number || a.text.localeCompare(b.text, "en", { numeric: true }));
   });
 }
 
@@ -30,6 +39,7 @@ function makeSortable(box, heads, rows) {
       remember(box.dataset.anchor, { [key]: next });
       show();
     };
+    if (!/\s/.test(head.textContent.trim())) head.style.whiteSpace = "nowrap"; // or 7.5e-06 would be cut in two
     head.replaceChildren(element("button", { type: "button", class: "sort", title: "Sort by this column", click }, head.textContent.trim()));
   });
   views.push(show);
@@ -61,10 +71,18 @@ function keepNamesInView(box, heads, rows) {
       left += head.getBoundingClientRect().width;
     });
     table.classList.toggle("pinned", left < 0.7 * box.clientWidth); // or they would hide the numbers
-    // Headings can only stay at the top of the window if their table does not scroll sideways.
     box.classList.toggle("fits", table.offsetWidth <= box.clientWidth);
   });
   for (const each of [table, box]) observer.observe(each);
+}
+
+// Sticky headings only follow the window if their table does not scroll sideways. Move the others.
+function keepHeadingsInView(box) {
+  const head = box.querySelector("thead");
+  addEventListener("scroll", () => {
+    const { top, height } = box.getBoundingClientRect();
+    head.style.setProperty("--down", `${Math.max(0, Math.min(-top, height - 2 * head.offsetHeight))}px`);
+  }, { passive: true });
 }
 
 function copyButton(label, path) {
@@ -91,6 +109,7 @@ for (const box of document.querySelectorAll(".table[data-name]")) {
   // A row of headings that several columns share may stand above the columns' own.
   const heads = [...box.querySelectorAll("thead tr:last-child th")], rows = [...box.querySelectorAll("tbody tr")];
   keepNamesInView(box, heads, rows);
+  keepHeadingsInView(box);
   makeSortable(box, heads, rows);
   const path = `tables/${box.dataset.name}`;
   box.after(element("div", { class: "controls" }, copyButton("Copy as LaTeX", `${path}.tex`), copyButton("Copy as CSV", `${path}.csv`)));

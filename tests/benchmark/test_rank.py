@@ -19,6 +19,7 @@ import teleport_bench as tb
 from teleport_bench.benchmark.contests import note_on_other_tasks, notes_on, plan_contests
 from teleport_bench.benchmark.entries import baselines
 from teleport_bench.benchmark.own_tasks import read_tasks
+from teleport_bench.benchmark.ranking import Ranking
 from teleport_bench.benchmark.ranks import Standings
 from teleport_bench.benchmark.summary import summaries
 from teleport_bench.benchmark.tasks import all_tasks, choose_tasks
@@ -231,6 +232,18 @@ def test_the_summary_of_a_method_on_all_tasks_fits_80_columns():
         lines = table.terminal(80).splitlines()
         assert len(lines) == 2 + len(table.rows)
         assert max(map(len, lines)) <= 80
+
+
+@pytest.mark.usefixtures("undrawn")
+def test_the_page_of_a_method_that_lost_begins_by_saying_so():
+    task = all_tasks()["quadratic-v3"]
+    known = baselines(task)
+    mine = [replace(e, label="<Mine>", is_baseline=False) for e in known if e.key == "dsgd"]
+    standings = Standings.of(task, [*known, *mine])
+    top = Ranking([standings]).files()["index.html"].decode().partition("</h1>")[2][:600]
+    assert "On quadratic-v3, &lt;Mine&gt; is not first, and is tied with D-SGD." in top
+    rank = f"rank {standings.ranks['<Mine>']} of {len(standings.ranks)}"
+    assert f"{rank}, behind {standings.best_baseline.label} by a factor of " in top
 
 
 def test_slurm_s_jobs_run_the_task_with_only_that_method(bench):

@@ -1,5 +1,6 @@
 """The page in a browser: what can be clicked works, and what is shown is right and can be read."""
 
+import base64
 import itertools
 import json
 import re
@@ -11,7 +12,8 @@ from pathlib import Path
 
 import browsers
 import pytest
-from pages import ONE_FIGURE, Page, page_data
+from matplotlib.transforms import Bbox
+from pages import ONE_FIGURE, Page, csv_rows, page_data
 
 import teleport_bench as tb
 from teleport_bench.benchmark.entries import baselines
@@ -21,7 +23,9 @@ from teleport_bench.benchmark.tasks import all_tasks
 from teleport_bench.report.build import build
 from teleport_bench.report.folders import open_report
 from teleport_bench.report.items import figures
+from teleport_bench.report.page import render_page
 from teleport_bench.report.results import Results
+from teleport_bench.report.table import Table
 from teleport_bench.suite import published
 
 GAP = "objective_gap"
@@ -201,7 +205,102 @@ def test_a_figure_is_saved_as_it_is_shown(reader, page, results):
     assert "bytes sent, all nodes" in text
     assert TOKENS in text
     assert "D-SGD" not in text
+    assert "Mean of 3 seeds, and range from min to max." in text
     assert reader.download("#curves [data-form=png]").startswith(b"\x89PNG")
+
+
+def test_the_csv_of_a_view_has_its_lines_and_says_what_the_bands_are(reader, page, results):
+    link = "#curves [data-form=csv]"
+    assert reader.open(page).download(link) == (results / "figures/curves.csv").read_bytes()
+    reader.open(page, "#curves?curves.x=gradients&curves.off=0,2")
+    rows = csv_rows(reader.download(link))
+    assert {(row["method"], row["note"]) for row in rows} == {
+        (TOKENS, "Mean of 3 seeds, and range from min to max.")
+    }
+    _, _, _, x, y, *_ = rows[0]
+    for column, name in ((x, "gradients"), (y, GAP)):
+        expected = recorded(results, "teleportation", 8, name)
+        assert [float(row[column]) for row in rows] == pytest.approx(expected, rel=1e-4)
+    assert csv_rows(reader.download(f"{EXPLORER} [data-form=csv]"))[0]["panel"].startswith("n = ")
+
+
+def test_the_pdf_of_a_view_is_printed_alone_on_one_sheet_of_its_size(reader, page):
+    if reader.driver.name == "firefox":
+        pytest.skip("only the driver of Chromium prints on the sheet that a page asks for")
+    reader.open(page, "#curves?curves.x=bytes_total").ask("window.print = () => {}")
+    reader.find("#curves [data-form=pdf]").click()
+    script = """const image = document.querySelector(".printed");
+        return image && [decodeURIComponent(image.src), image.width]"""
+    svg, width = reader.wait(lambda: reader.ask(script))
+    assert "bytes sent, all nodes" in svg
+    assert "range from min to max" in svg
+    printed = reader.driver.execute_cdp_cmd("Page.printToPDF", {"preferCSSPageSize": True})
+    (sheet,) = re.findall(rb"/MediaBox \[0 0 ([\d.]+)", base64.b64decode(printed["data"]))
+    assert float(sheet) == pytest.approx(0.75 * width, abs=2)
+    assert reader.ask(script) is None
+
+
+def test_back_returns_to_the_view_before_the_last_choice(reader, page):
+    def choices():
+        return [reader.find(f"{EXPLORER} [name={key}]").get_property("value") for key in chosen]
+
+    chosen = {"y": "consensus", "x": "epochs", "topology": "star"}
+    reader.open(page)
+    views = []
+    for key, value in chosen.items():
+        views.append(choices())
+        reader.choose(f"{EXPLORER} [name={key}]", value)
+    for view in reversed(views):
+        reader.driver.back()
+        reader.wait(lambda view=view: choices() == view)
+
+
+def test_a_double_click_undoes_a_zoom_and_the_csv_follows_it(reader, page):
+    from selenium.webdriver import ActionChains
+
+    area = reader.open(page).find("#curves .nsewdrag")
+    whole = axis(reader, "#curves", "xaxis")
+    drag = ActionChains(reader.driver).move_to_element_with_offset(area, -100, -90).click_and_hold()
+    drag.move_by_offset(100, 90).move_by_offset(100, 90).release().perform()
+    reader.wait(lambda: axis(reader, "#curves", "xaxis") != whole)
+    _, (low, high) = axis(reader, "#curves", "xaxis")
+    rounds = [float(row["rounds"]) for row in csv_rows(reader.download("#curves [data-form=csv]"))]
+    assert 0 < low <= min(rounds) <= max(rounds) <= high < 40
+    ActionChains(reader.driver).double_click(reader.find("#curves .nsewdrag")).perform()
+    reader.wait(lambda: axis(reader, "#curves", "xaxis") == whole)
+
+
+def test_taps_beside_a_line_show_a_value_and_do_not_rescale(reader, page):
+    if reader.driver.name == "firefox":
+        pytest.skip("its driver cannot pretend to have a touch screen")
+    box = "return document.querySelector('#cost .nsewdrag').getBoundingClientRect()"
+    reader.open(page, phone=True).find("#cost .nsewdrag")
+    before, area = axis(reader, "#cost", "yaxis"), reader.ask(box)
+    tap = {"x": area["left"] + 8, "y": area["bottom"] - 8, "gestureSourceType": "touch"}
+    reader.driver.execute_cdp_cmd("Input.synthesizeTapGesture", tap)
+    reader.wait(lambda: reader.texts("#cost .hovertext"))
+    reader.driver.execute_cdp_cmd("Input.synthesizeTapGesture", tap | {"tapCount": 2})
+    time.sleep(0.5)
+    assert axis(reader, "#cost", "yaxis") == before
+
+
+def test_on_a_phone_a_picture_keeps_its_size_and_scrolls(reader, tmp_path):
+    task = all_tasks()["quadratic-v3"]
+    files = Ranking([Standings.of(task, baselines(task))]).files()
+    (tmp_path / "index.html").write_bytes(files["index.html"])
+    script = """const image = document.querySelector("#curves-quadratic-v3 img");
+        return [image.width / image.naturalWidth, document.body.scrollWidth <= innerWidth]"""
+    scale, fits = reader.open(tmp_path / "index.html", phone=True).ask(script)
+    assert (scale, fits) == (pytest.approx(1, abs=0.01), True)
+
+
+def test_lines_that_a_logarithmic_axis_cannot_show_are_named(reader, page):
+    reader.open(page, "#any.curve?any.curve.y=consensus&any.curve.topology=ring")
+    note = f"Values of 0 are not on the logarithmic axis: {TOKENS}; All-reduce SGD"
+    assert note in " ".join(reader.texts(f"{EXPLORER} .annotation"))
+    reader.find(f"{EXPLORER} [name=logy]").click()
+    reader.wait(lambda: "Values of 0" not in "".join(reader.texts(f"{EXPLORER} .annotation")))
+    assert f"The same curve: {TOKENS}; All-reduce SGD" in reader.texts(f"{EXPLORER} .annotation")
 
 
 def test_a_page_without_its_folder_saves_the_files_that_it_links_to(reader, page, results):
@@ -224,7 +323,8 @@ def test_the_explorer_shows_any_curve_of_the_records(reader, page, results):
     address = reader.ask("return location.hash")
     assert lines(reader.open(page, address), EXPLORER) == shown
     reader.choose(f"{EXPLORER} [name=nodes]", "*")
-    assert reader.texts(f"{EXPLORER} .annotation") == ["n = 4, star", "n = 8, star"]
+    zeros = "Values of 0 are not on the logarithmic axis: All-reduce SGD"
+    assert reader.texts(f"{EXPLORER} .annotation") == ["n = 4, star", zeros, "n = 8, star", zeros]
 
 
 @pytest.mark.usefixtures("undrawn")
@@ -329,6 +429,27 @@ def test_a_figure_names_diverged_runs_and_draws_no_line_across_them(open_built, 
 
 
 @pytest.mark.usefixtures("undrawn")
+def test_many_notes_on_diverged_runs_cover_no_other_text_and_no_panel(open_built, hand):
+    def edit(source):
+        source["grid"] = {"nodes": [*range(4, 14)], "topology": ["ring", "star"], "seed": [0]}
+        source["grid"]["problem.dim"] = [2, 3]
+        source["method"] = [{"algorithm": "dsgd", "label": "D-SGD with a label " + "long " * 8}]
+        source["table"] = []
+        source["figure"] = [ONE_FIGURE | {"columns": ["topology"]}]
+
+    reader = open_built(*hand(lambda run: "diverged" if run.spec.nodes > 4 else 1.0, edit=edit))
+    script = """return [...document.querySelectorAll(arguments[0])]
+        .map((each) => each.getBoundingClientRect())
+        .map(({ left, top, right, bottom }) => [[left, top], [right, bottom]])"""
+    parts = reader.ask(script, "#finals :is(.annotation-text, .nsewdrag, [class^=x][class$=title])")
+    boxes = [*map(Bbox, parts)]
+    assert len(boxes) == 4 * 4
+    assert not any(a.fully_overlaps(b) for a, b in itertools.combinations(boxes, 2))
+    (plot,) = map(Bbox, reader.ask(script, "#finals .plot"))
+    assert all(plot.count_contains(box.corners()) == 4 for box in boxes)
+
+
+@pytest.mark.usefixtures("undrawn")
 def test_labels_stay_text_and_nothing_is_loaded(open_built, hand):
     label = '<a href="x"><b>A</b></a>&lt;%{{y}}'
 
@@ -364,6 +485,56 @@ def test_a_click_on_a_heading_below_another_sorts_by_its_column(reader, page):
             assert means == sorted(means, reverse=is_descending) != sorted(means)[:1] * len(means)
         heading.click()
         assert reader.texts(f"{table} td") == first_order
+
+
+@pytest.fixture
+def open_table(reader, tmp_path):
+    """Open a page that only has a table "t" with some rows."""
+
+    def open_table(rows):
+        heads = [f"column {i}" for i in range(len(rows[0]))]
+        values = {"title": "T", "machine": "", "warning": "", "result": [], "figures": []}
+        tables = [Table("t", "A table", heads, heads, rows)]
+        page = render_page("benchmark.html.j2", {}, tables=tables, **values)
+        (tmp_path / "index.html").write_bytes(page)
+        return reader.open(tmp_path / "index.html")
+
+    return open_table
+
+
+@pytest.mark.parametrize(
+    "cells",
+    [
+        [
+            "at most ×0.5 [≤ 0.9]",
+            "×3.1 [2.2, 4.4]",
+            "at least ×217 [≥ 167]",
+            "×1.07e+03 [9, 2e+03]",
+        ],
+        ["1 / 7", "0.2", "1/3", "1 / 2", "1"],
+        ["0 / 0 / 5", "1 / 4 / 0", "2 / 1 / 2", "10 / 20 / 0"],
+        ["−0.7 ± 0.1", "+0.2 ± 0.1", "~1.59", "> 3120 (not reached)", "12,000"],
+        ["870 us", "2.5 ms", "1.2 s"],
+        ["100 kbit/s", "10 Mbit/s", "1 Gbit/s"],
+        ["1e-05", "0.3", "diverged", "failed", "missing", ""],
+    ],
+    ids=lambda cells: cells[0],
+)
+def test_a_column_is_sorted_by_the_values_of_its_cells(open_table, cells):
+    reader = open_table([[f"row {i}", cell] for i, cell in enumerate(reversed(cells))])
+    reader.find("th:nth-child(2) button").click()
+    assert reader.texts("td:nth-child(2)") == cells
+
+
+def test_the_headings_of_a_wide_table_stay_too(open_table):
+    reader = open_table([[f"row {i}", *["0.912 ± 0.004"] * 30] for i in range(80)])
+    reader.ask("""document.querySelector("tbody tr:nth-child(20)").scrollIntoView();
+        document.querySelector(".table").scrollLeft = 900""")
+    script = "return document.querySelector(arguments[0]).getBoundingClientRect()"
+    reader.wait(lambda: abs(reader.ask(script, "thead")["top"]) <= 1)
+    heading, cell = (reader.ask(script, f"{name}:nth-child(12)") for name in ("th", "td"))
+    assert 0 < heading["left"] == cell["left"]
+    assert reader.ask("return document.querySelector('.table').scrollLeft") == 900
 
 
 def test_on_a_phone_a_table_is_whole_and_its_names_stay_beside_the_numbers(reader, page):

@@ -1,15 +1,20 @@
 """Final values against their cost: their places, their labels, and the steps through the best."""
 
 import itertools
+import xml.etree.ElementTree as ET
 from dataclasses import replace
 
 import browsers
 import numpy as np
 import pytest
 from matplotlib.transforms import Bbox
+from pages import page_data
 
 import teleport_bench as tb
-from teleport_bench.report.chart import Axis, Line, Panel, frontier_of
+from teleport_bench.report.chart import Axis, Chart, Line, Panel, frontier_of
+from teleport_bench.report.chart_drawing import draw_chart
+from teleport_bench.report.style import Style
+from teleport_bench.suite.styles import StyleSpec
 
 GRAPHS = ["ring", "exponential", "base-2", "one_peer_ring"]
 SUITE = {
@@ -134,5 +139,42 @@ def test_the_page_has_the_same_steps_for_the_methods_shown_and_labels_apart(fold
             boxes = map(Bbox, reader.ask(LABELS_ON_PAGE))
             assert not any(a.overlaps(b) for a, b in itertools.combinations(boxes, 2))
             steps = np.array(frontier_of(replace(panel, lines=lines), -1))
-            assert np.array(reader.ask(STEPS_ON_PAGE)) == pytest.approx(steps, rel=1e-4)
+            ends = steps[[*range(0, len(steps) - 1, 2), -1]]  # Plotly adds the inner corners
+            assert np.array(reader.ask(STEPS_ON_PAGE)) == pytest.approx(ends, rel=1e-4)
             reader.find("#graphs .legend button").click()
+
+
+@pytest.mark.parametrize("phone", [False, True])
+def test_on_the_page_labels_stay_apart_on_every_axis_and_scale(folder, tmp_path, phone):
+    views = page_data((folder / "index.html").read_bytes())["charts"]["graphs"]["layouts"]["views"]
+    assert "gradients logx logy" in views
+    area = "return document.querySelector('#graphs .nsewdrag').getBoundingClientRect()"
+    with browsers.start("chromium", tmp_path) as driver:
+        reader = browsers.Reader(driver, tmp_path).open(folder / "index.html", phone=phone)
+        for name in views:
+            x, *switches = name.split()
+            scales = "".join(f"&graphs.log{s}={str(f'log{s}' in switches).lower()}" for s in "xy")
+            reader.ask(DRAW_AT_ADDRESS, f"#graphs?graphs.x={x}{scales}")
+            boxes = [*map(Bbox, reader.ask(LABELS_ON_PAGE))]
+            assert len(boxes) >= 8, name
+            assert not any(a.overlaps(b) for a, b in itertools.combinations(boxes, 2)), name
+            inner = reader.ask(area)
+            assert all(inner["left"] <= box.x0 < box.x1 <= inner["right"] for box in boxes), name
+
+
+DRAW_AT_ADDRESS = """
+location.hash = arguments[0];
+readAddress();
+return Promise.all(views.map((show) => show())).then(() => true);
+"""
+
+
+def test_a_figure_for_papers_names_the_lines_that_lose_zeros():
+    y = [0.0, 0.0, 1.0]
+    starts = Line("starts at 0", [0, 1, 2], *[[0.0, 2.0, 1.0]] * 3)
+    panel = Panel(Axis("x"), Axis("y", log=True), [Line("exact", [0, 1, 2], y, y, y), starts])
+    chart = Chart("curves", [panel], {line.name: Style("#000000", "o", ()) for line in panel.lines})
+    svg = draw_chart("f", chart, StyleSpec(formats=[]), None)["svg"]
+    text = " ".join("".join(ET.fromstring(svg).itertext()).split())
+    assert "Values of 0 are not on the logarithmic axis: exact" in text
+    assert text.count("starts at 0") == 1  # in the legend

@@ -13,7 +13,7 @@ import numpy as np
 
 from teleport_bench.conditions.network import is_in_seconds
 from teleport_bench.core.metrics import AXIS_LABELS, METRICS, TO_TARGET
-from teleport_bench.report.chart import MARGIN, Axis, Chart, Line, Panel, limits_of
+from teleport_bench.report.chart import LABEL_MARGIN, MARGIN, Axis, Chart, Line, Panel, limits_of
 from teleport_bench.report.chart_drawing import draw_chart
 from teleport_bench.report.csv_files import to_csv
 from teleport_bench.report.drawing import Content, Drawing
@@ -29,7 +29,6 @@ from teleport_bench.suite.settings import order, show
 from teleport_bench.suite.styles import StyleSpec
 
 MIN_CURVE = 3  # with fewer evaluations, only the final values are drawn
-LABEL_MARGIN = 0.1  # of the x axis, which leaves room for the labels of its outermost points
 MAX_NOTES = 12  # lines of text that fit into a panel
 Point = dict[str, Any]  # the point of a method at one x, as a row of the figure's CSV file
 NOT_IN_CSV = ("axes", "panel", "text")  # the parts of a point that are no columns of that file
@@ -439,7 +438,7 @@ def explain_gaps(runs: Sequence[ReportedRun], spec: FigureSpec) -> list[str]:
     """Return the reasons why configurations have no line: `D-SGD, n = 8: 2 of 5 diverged`."""
     lines = []
     key = next(iter(as_list(spec.points)), "nodes" if spec.curve or spec.x == "seed" else spec.x)
-    for cell in grouped(runs, lambda run: run.cell).values():
+    for cell in grouped(runs, lambda run: run.seed_group).values():
         where = f"{cell[0].label}, {equation(key, cell[0].value(key))}"
         counts = Counter(run.status for run in cell if run.status != "finished")
         counts.update("stored without this metric" for run in cell if _lacks(run, spec.y))

@@ -90,7 +90,8 @@ def tuning_tables(results: Results) -> list[Table]:
         tables.append(chosen_trials(results, tune, _cell_columns(results)))
     elif any(grid.others for grid in grids):
         tables.append(tuned_settings(results, tune))
-    return [*map(_with_graph_titles, tables), tuning_cost(results)]
+    scores = [replace(_with_graph_titles(table), is_detail=True) for table in tables]
+    return [*scores, tuning_cost(results)]
 
 
 def build_table(results: Results, spec: TableSpec) -> Table:
