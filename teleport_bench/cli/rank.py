@@ -116,7 +116,9 @@ def run_leaderboard(options: argparse.Namespace) -> int:
         return code
     if code == WAITING:
         warn("when all runs have finished, run this command again to go on")
-    return max(code, report.leaderboard(options.out, check=False))
+    code = max(code, report.leaderboard(options.out, check=False))
+    report.update_overview(options.out, is_wanted=False)
+    return code
 
 
 def _is_elsewhere(options: argparse.Namespace) -> bool:

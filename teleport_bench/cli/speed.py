@@ -20,14 +20,14 @@ import torch
 import teleport_kernels
 from teleport_bench.cli import INTERRUPTED, OK, SOME_FAILED, warn
 from teleport_bench.cli.kernel_cases import CHOICES, chosen_cases
-from teleport_bench.cli.report import show, write
+from teleport_bench.cli.report import show, update_overview, write
 from teleport_bench.core.errors import UserError, counted
 from teleport_bench.execution.device import pick_device
 from teleport_bench.record.schema import digest_of
 from teleport_bench.report import benchmarks, ownership
 from teleport_bench.report.benchmarks import kernels as kernel_report
 from teleport_bench.report.benchmarks import rounds as round_report
-from teleport_bench.report.file_names import FAILURES, OF_EVERY_BENCHMARK, parts_in
+from teleport_bench.report.file_names import FAILURES, OF_EVERY_BENCHMARK, PAGE, parts_in
 from teleport_bench.report.stored_reports import Report
 from teleport_bench.suite.catalog import suites_folder
 
@@ -212,7 +212,9 @@ def _report(
         if other.name not in files:
             warn(f"{other} does not belong to these tables")
     show(tables)
+    update_overview(out, is_wanted=False)
     print(f"\nThe report and all samples: {place}")
+    print(f"The page: {place / PAGE}")
     return OK
 
 

@@ -61,14 +61,14 @@ def test_a_run_leaves_tables_a_figure_and_all_samples(measured: Path) -> None:
     tables = {
         f"tables/{name}.{form}"
         for name in ("in-cache", "rivals", "times-a-copy")
-        for form in ("md", "tex")
+        for form in ("md", "csv", "tex")
     }
     figures = {
         f"figures/{name}.{f}"
         for name in ("roofline", "bandwidth", "step-and-mixing")
-        for f in ("svg", "png", "pdf")
-    }
-    assert names == tables | figures | {"benchmark.csv", "benchmark.json"}
+        for f in ("svg", "png", "pdf", "csv")
+    } - {"figures/roofline.csv"}
+    assert names == tables | figures | {"benchmark.csv", "benchmark.json", "index.html"}
     content = json.loads((measured / "benchmark.json").read_text())
     assert "node" not in content["machine_info"]
     assert {entry["extra_info"]["op"] for entry in content["benchmarks"]} == set(kernels.OPS)
@@ -113,7 +113,7 @@ def test_committed_tables_and_figures_follow_from_the_samples(path: Path) -> Non
     pinned = "matplotlib==" + version("matplotlib") in (ROOT / "constraints.txt").read_text()
     for name, content in files.items():
         drawn = name.startswith("figures/")
-        is_committed = not name.endswith((".tex", ".png", ".pdf"))
+        is_committed = not name.endswith((".tex", ".png", ".pdf", ".html"))
         if is_committed and (pinned or not drawn):
             assert (path.parent / name).read_bytes() == content, name
 

@@ -2,12 +2,14 @@
 
 import json
 import shutil
+from pathlib import Path
 
 import pytest
-from pages import Page
+from pages import Page, page_data
 
 from teleport_bench.report import overview
 
+RESULTS = Path(__file__).parents[2] / "results"
 BACK = '<a href="{}index.html">All results</a>'
 
 
@@ -45,9 +47,40 @@ def test_the_overview_counts_a_claim_that_holds_with_a_caveat_and_shows_the_cave
         claim("plain", "holds"),
         claim("assumed", "holds", "holds", caveat="decided by the assumed delay", fragile=True),
         claim("mixed", "holds", "not reproduced"),
+        claim("ours", "open", source="assumed"),
     ]
     (out / "a/claims.json").write_text(json.dumps({"claims": claims}))
     text = "".join(Page(overview.index(out)).texts)
-    assert "2 of 3 claims hold in all cases" in text
+    assert "The paper's claims: 2 of 3 hold in all cases. Our own claims: 0 of 1 hold" in text
+    assert "Of 3 claims, 2 hold in all cases and 1 is not reproduced in some or all cases." in text
+    assert "Takezawa" not in text  # this suite may be about any paper
     assert "holds; decided by the assumed delay; settings uncertain" in text
     assert "Not reproduced means that" in text
+
+
+def test_the_overview_names_the_paper_of_the_built_in_suites(tmp_path):
+    (place := tmp_path / "paper" / "fig2").mkdir(parents=True)
+    for name in ("suite.json", "claims.json"):
+        shutil.copy(RESULTS / "paper" / "fig2" / name, place)
+    text = "".join(Page(overview.index(tmp_path)).texts)
+    assert "Scalable Decentralized Learning with Teleportation (Takezawa and Stich" in text
+    assert "Of 3 claims, 1 holds in all cases" in text
+
+
+@pytest.mark.usefixtures("undrawn")
+def test_in_a_new_clone_the_overview_leads_to_the_leaderboard_and_the_benchmarks(bench, tmp_path):
+    places = [
+        next(RESULTS.glob(f"{name}/*/benchmark.json")).parent for name in ("kernels", "rounds")
+    ]
+    names = ["leaderboard", *(place.relative_to(RESULTS).as_posix() for place in places)]
+    for name in names:
+        shutil.copytree(RESULTS / name, tmp_path / name, ignore=shutil.ignore_patterns("*.html"))
+    assert bench("report", "--index", tmp_path).code == 0
+    links = Page((tmp_path / "index.html").read_text("utf-8")).links
+    assert links == [f"{name}/index.html" for name in names]
+    for name, chart in zip(names[1:], ("step-and-mixing", "updates"), strict=True):
+        page = (tmp_path / name / "index.html").read_text("utf-8")
+        assert BACK.format("../../") in page
+        assert "times as fast in the median of" in page
+        assert chart in page_data(page)["charts"]
+        assert all((tmp_path / name / link.partition("#")[0]).exists() for link in Page(page).links)

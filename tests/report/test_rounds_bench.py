@@ -39,10 +39,10 @@ def test_a_run_leaves_tables_a_figure_and_all_samples(measured: Path) -> None:
     tables = {
         f"tables/{name}.{form}"
         for name in ("updates", "graphs", "few-tokens", "fleets", "algorithms", "modules", "models")
-        for form in ("md", "tex")
+        for form in ("md", "csv", "tex")
     }
-    figures = {"figures/updates.svg", "figures/updates.png", "figures/updates.pdf"}
-    assert names == tables | figures | {"benchmark.csv", "benchmark.json"}
+    figures = {f"figures/updates.{form}" for form in ("svg", "png", "pdf", "csv")}
+    assert names == tables | figures | {"benchmark.csv", "benchmark.json", "index.html"}
     content = json.loads((measured / "benchmark.json").read_text())
     facts = [entry["extra_info"] for entry in content["benchmarks"]]
     assert {f["who"] for f in facts if f["kind"] == "rounds"} == set(rounds.WHO)

@@ -13,12 +13,11 @@ from typing import Any
 
 import pandas as pd
 
-from teleport_bench.core.errors import UserError
+from teleport_bench.core.errors import UserError, counted
 from teleport_bench.record.schema import digest_of
 from teleport_bench.report.csv_files import frame_to_csv
+from teleport_bench.report.file_names import PAGE
 from teleport_bench.report.table import Table
-
-Figures = dict[str, dict[str, bytes]]  # the forms of each figure by its name
 
 MAX_SPREAD = 0.5
 """A measurement is marked as noisy if its slowest sample exceeds the fastest by this share."""
@@ -31,7 +30,8 @@ def report(benchmark: Any, paths: Sequence[Path]) -> tuple[list[Table], dict[str
     Args:
         benchmark: A module of this package. It defines SOURCE, the file in suites/bench that was
             run; NEEDS, fields that only its samples have; CASE, the fields that identify a case,
-            which must not be repeated; and `build`, which returns tables, and figures by name.
+            which must not be repeated; TITLE, that of its page; and `build`, which returns its
+            tables and figures.
         paths: The files with the measurements. Copies of them become part of the report.
 
     Returns:
@@ -41,6 +41,8 @@ def report(benchmark: Any, paths: Sequence[Path]) -> tuple[list[Table], dict[str
         UserError: If a file is damaged or belongs to another benchmark, if a case occurs twice, or
             if the files come from different machines.
     """
+    from teleport_bench.report.page import render_page  # loads matplotlib
+
     data, machine = _load(paths, benchmark.SOURCE, benchmark.NEEDS, benchmark.CASE)
     try:
         tables, figures = benchmark.build(data, machine)
@@ -50,14 +52,25 @@ def report(benchmark: Any, paths: Sequence[Path]) -> tuple[list[Table], dict[str
             f"{names}: cannot read benchmarks ({type(error).__name__}: {error}); use files that "
             "the benchmarks of this version wrote"
         ) from None
+    warning = ""
     if fault := fallback_cause(machine):
         warning = f"WARNING: plain torch was timed in place of our kernels, since {fault}."
         tables = [dataclasses.replace(t, caption=f"{warning} {t.caption}") for t in tables]
     files = {"benchmark.csv": frame_to_csv(data)}
-    for each in tables:
-        files |= each.files("md", "tex")
-    for name, forms in figures.items():
-        files |= {f"figures/{name}.{form}": content for form, content in forms.items()}
+    for part in (*tables, *figures):
+        files |= part.files()
+    files[PAGE] = render_page(
+        "benchmark.html.j2",
+        files,
+        figures,
+        note=f"{warning} {machine_line(machine)}.".lstrip(),
+        title=benchmark.TITLE,
+        machine=machine_line(machine),
+        warning=warning,
+        result=[table.headline for table in tables if table.headline],
+        tables=tables,
+        figures=figures,
+    )
     for path in paths:
         others = (f"{path.stem}-{i}{path.suffix}" for i in range(2, 2 + len(paths)))
         files[next(name for name in (path.name, *others) if name not in files)] = path.read_bytes()
@@ -167,6 +180,23 @@ def machine_line(machine: Mapping[str, Any]) -> str:
 def fallback_cause(machine: Mapping[str, Any]) -> str | None:
     """Return why Triton or the C++ did not run on the device that was measured, if it did not."""
     return machine.get("triton_fault") or machine.get("cpp_fault")
+
+
+def describe_speed_up(rival: str, ratios: pd.Series) -> str:
+    """Sum up how many times as long a rival takes as our code; "" if that was never measured."""
+    ratios = ratios.dropna()
+    if ratios.empty:
+        return ""
+    text = f"Against {rival}: {_factor(ratios.median())} times as fast"
+    if len(ratios) == 1:
+        return f"{text}."
+    span = f"from {_factor(ratios.min())} to {_factor(ratios.max())}"
+    return f"{text} in the median of {counted(len(ratios), 'case')}, {span}."
+
+
+def _factor(value: float) -> str:
+    """Write a ratio of times with about two digits, since more would be noise."""
+    return f"{value:,.0f}" if value >= 10 else f"{value:.1f}" if value >= 1 else f"{value:.2g}"
 
 
 def ratio(row: Any, name: str, form: str = "{:.1f}", parts: int = 1) -> str:

@@ -16,13 +16,15 @@ from teleport_bench.core.quantities import format_seconds
 from teleport_bench.report.benchmarks import (
     MAX_SPREAD,
     SPREAD_NOTE,
-    Figures,
+    describe_speed_up,
     fallback_cause,
     machine_line,
     ratio,
 )
-from teleport_bench.report.drawing import canvas, fixed_ticks, render
-from teleport_bench.report.style import BLACK, BLUE, GREEN, MAGENTA, OCHRE, VERMILION
+from teleport_bench.report.benchmarks.charts import draw_measurements, measured_line
+from teleport_bench.report.chart import Line
+from teleport_bench.report.drawing import Drawing, canvas, render
+from teleport_bench.report.style import BLACK, BLUE, GREEN, MAGENTA, OCHRE, VERMILION, Style
 from teleport_bench.report.table import Table
 from teleport_kernels import catalog
 
@@ -50,14 +52,15 @@ GRAPHS = {"fleet": "many small rings", "base": "small components", "nearly-dense
 """What tables and figures call a graph, if not by its name in the benchmarks, which stays."""
 VARIANTS = {"new result": "without out="}
 SOURCE = "test_kernels.py"
+TITLE = "The speed of the kernels"
 
 NEEDS = ("times_copy", "who")
 CASE = ("op", "who", "rows", "params", "graph", "dtype", "variant")
 KINDS = ["op", "graph", "dtype", "variant"]  # columns that name the rows of a table
 
 
-def build(data: pd.DataFrame, machine: Mapping[str, Any]) -> tuple[list[Table], Figures]:
-    """Return the tables, and the figures by name."""
+def build(data: pd.DataFrame, machine: Mapping[str, Any]) -> tuple[list[Table], list[Drawing]]:
+    """Return the tables and the figures."""
     shapes = [f"{k:,} x {p:,}" for k, p in zip(data["rows"], data["params"], strict=True)]
     data = data.assign(shape=shapes, variant=data.get("variant", ""))
     # In files of earlier releases, other code was not given the memory of its output.
@@ -90,11 +93,11 @@ def build(data: pd.DataFrame, machine: Mapping[str, Any]) -> tuple[list[Table], 
     title = machine_line(machine)
     if fallback_cause(machine):
         title += "\nWARNING: plain torch was timed in place of our kernels"
-    figures = {"roofline": _roofline(single, title)} if len(single) else {}
+    figures = [_step_and_mixing(by_nodes, title)] if len(by_nodes) else []
     if len(by_size):
-        figures["bandwidth"] = _bandwidth(by_size, title)
-    if len(by_nodes):
-        figures["step-and-mixing"] = _step_and_mixing(by_nodes, title)
+        figures.append(_bandwidth(by_size, title))
+    if len(single):
+        figures.append(_roofline(single, title))
     return tables, figures
 
 
@@ -148,7 +151,7 @@ def _chosen(data: pd.DataFrame, setting: str) -> Table:
         *_notes_on_missing_rivals(data),
         *[EAGER_NOTE] * bool(data["is_eager"].any()),
     ]
-    return Table.of("times", caption, rows, notes=notes)
+    return Table.of("times", caption, rows, notes=notes, headline=_headline(data))
 
 
 def _notes_on_missing_rivals(data: pd.DataFrame) -> list[str]:
@@ -254,7 +257,14 @@ def _race(rivals: pd.DataFrame, setting: str) -> Table:
     rows = rivals.to_dict("records")
     cells = (ratio(row, "times_ours", "{:.2f}") + mark * row["is_eager"] for row in rows)
     caption = "Time of the best form of plain torch, divided by the time of teleport_kernels"
-    return Table.of("rivals", caption, _by_shape(rivals, KINDS, cells), notes=notes)
+    by_shape = _by_shape(rivals, KINDS, cells)
+    return Table.of("rivals", caption, by_shape, notes=notes, headline=_headline(rivals))
+
+
+def _headline(data: pd.DataFrame) -> str:
+    """Sum up the races of some cases against torch."""
+    rivals = data[data["who"] != OURS]
+    return describe_speed_up(_rival_label(rivals), rivals.get("times_ours", pd.Series()))
 
 
 def _rounds_by_nodes(data: pd.DataFrame) -> pd.DataFrame:
@@ -264,52 +274,56 @@ def _rounds_by_nodes(data: pd.DataFrame) -> pd.DataFrame:
     return data[data["variant"].isin(["", ROUND])].merge(cases, on=keys)
 
 
-def _step_and_mixing(data: pd.DataFrame, title: str) -> dict[str, bytes]:
+def _step_and_mixing(data: pd.DataFrame, title: str) -> Drawing:
     """Draw the time of a round without its gradients against n, with a panel for each graph."""
     methods = {"": ("D-SGD", VERMILION), ROUND: ("TELEPORTATION, k = 16", BLUE)}
-    programs = {OURS: ("our kernel", "o-"), "torch": (_rival_label(data), "s--")}
-    graphs = data.groupby("graph", sort=False)
-    with canvas("step-and-mixing", 6.0, 3.0) as figure:
-        panels = figure.subplots(1, len(graphs), sharey=True, squeeze=False)[0]
-        for ax, (graph, cases) in zip(panels, graphs, strict=True):
-            for (variant, who), line in cases.sort_values("rows").groupby(["variant", "who"]):
-                (method, colour), (program, form) = methods[str(variant)], programs[str(who)]
-                look = {"color": colour, "markersize": 4, "label": f"{method}: {program}"}
-                ax.plot(line["rows"], 1e3 * line["seconds"], form, **look)
-            ax.set(xscale="log", yscale="log", title=graph, xlabel="nodes n")
-            fixed_ticks(ax.xaxis, sorted({*cases["rows"]}))
-        panels[0].set_ylabel("step and mixing of a round (ms)")
-        panels[0].yaxis.set_major_formatter("{x:g}")
-        model = f"{data['params'].iloc[0]:,} parameters in float32, with momentum"
-        handles = panels[0].get_legend_handles_labels()[0]
-        return render(figure, f"{model}. {title}.", handles=handles)
+    programs = {OURS: ("our kernel", "o", ()), "torch": (_rival_label(data), "s", (4, 1.5))}
+    styles = {
+        f"{method}: {program}": Style(colour, marker, dashes)
+        for method, colour in methods.values()
+        for program, marker, dashes in programs.values()
+    }
+    panels: dict[str, list[Line]] = {str(graph): [] for graph in data["graph"]}
+    for (graph, variant, who), cases in data.sort_values("rows").groupby(
+        ["graph", "variant", "who"]
+    ):
+        name = f"{methods[str(variant)][0]}: {programs[str(who)][0]}"
+        panels[str(graph)].append(measured_line(name, cases["rows"], 1e3 * cases["seconds"]))
+    model = f"{data['params'].iloc[0]:,} parameters in float32, with momentum"
+    return draw_measurements(
+        "step-and-mixing",
+        f"The time of a round without its gradients, for {model}",
+        panels,
+        styles,
+        x="nodes n",
+        y="step and mixing of a round (ms)",
+        note=f"{model}. {title}.",
+    )
 
 
-def _bandwidth(data: pd.DataFrame, title: str) -> dict[str, bytes]:
+def _bandwidth(data: pd.DataFrame, title: str) -> Drawing:
     """Draw the memory bandwidth of gossip, ours and torch's, against the size of the rows."""
     data = data.assign(size=data["rows"] * data["params"] * 4 / 2**20).sort_values("size")
     copies = data.groupby("size")["copy_gb_per_s"].median()
-    with canvas("bandwidth", 5.0, 3.6) as figure:
-        ax = figure.subplots()
-        ax.plot(copies.index, copies, color=BLACK, linewidth=1, label="a plain copy")
-        for who, samples in data.groupby("who", sort=False):
-            # relative to the copy timed beside it, so that a busy moment moves no point
-            rate = samples["share"] * samples["size"].map(copies)
-            marker, colour = ("o", BLUE) if who == OURS else ("x", OCHRE)
-            look: dict[str, Any] = {"marker": marker, "color": colour, "markersize": 5}
-            ax.plot(
-                samples["size"], rate, label=OURS if who == OURS else _rival_label(data), **look
-            )
-        ax.set_xscale("log", base=2)
-        ax.set_yscale("log")
-        ax.xaxis.set_major_formatter("{x:g}")
-        fixed_ticks(ax.yaxis, [2.0**i for i in range(14)])
-        ax.set(xlabel="rows, MiB", ylabel="bandwidth (GB/s)")
-        ax.set_title(f"gossip on a ring; {title}", fontsize=9)
-        return render(figure, handles=ax.get_legend_handles_labels()[0])
+    rival = _rival_label(data)
+    lines = [measured_line("a plain copy", copies.index, copies)]
+    for who, samples in data.groupby("who", sort=False):
+        # relative to the copy timed beside it, so that a busy moment moves no point
+        rates = samples["share"] * samples["size"].map(copies)
+        lines.append(measured_line(OURS if who == OURS else rival, samples["size"], rates))
+    styles = {"a plain copy": Style(BLACK, "", ()), OURS: Style(BLUE, "o", ())}
+    return draw_measurements(
+        "bandwidth",
+        "The bandwidth of gossip on a ring, by the size of all rows",
+        {"gossip on a ring": lines},
+        styles | {rival: Style(OCHRE, "X", ())},
+        x="rows, MiB",
+        y="bandwidth (GB/s)",
+        note=f"{title}.",
+    )
 
 
-def _roofline(data: pd.DataFrame, title: str) -> dict[str, bytes]:
+def _roofline(data: pd.DataFrame, title: str) -> Drawing:
     """Draw operations per second against operations per byte; the roofs are rates of copies."""
     with canvas("roofline", 5.0, 3.6) as figure:
         ax = figure.subplots()
@@ -351,4 +365,6 @@ def _roofline(data: pd.DataFrame, title: str) -> dict[str, bytes]:
         ]
         plain: dict[str, Any] = {"linestyle": "", "markersize": 6}
         handles = [Line2D([], [], color=c, marker=m, label=name, **plain) for name, c, m in marks]
-        return render(figure, handles=[*roofs, *handles])
+        forms = render(figure, handles=[*roofs, *handles])
+    caption = "Each op in float32, below the rates that the memory allows"
+    return Drawing("roofline", caption, forms)

@@ -6,25 +6,24 @@ from collections.abc import Mapping
 from typing import Any
 
 import pandas as pd
-from matplotlib.lines import Line2D
-from matplotlib.ticker import NullFormatter
 
-from teleport_bench.report.benchmarks import SPREAD_NOTE, Figures, machine_line, ratio
-from teleport_bench.report.drawing import canvas, fixed_ticks, render
-from teleport_bench.report.style import BLACK, BLUE, CYAN, GREEN, VERMILION
+from teleport_bench.report.benchmarks import SPREAD_NOTE, describe_speed_up, machine_line, ratio
+from teleport_bench.report.benchmarks.charts import draw_measurements, measured_line
+from teleport_bench.report.drawing import Drawing
+from teleport_bench.report.style import BLACK, BLUE, CYAN, GREEN, VERMILION, Style
 from teleport_bench.report.table import Cell, Table
 
 SOURCE = "test_rounds.py"
+TITLE = "The speed of whole rounds"
 WHO = {
     "compiled": "teleport_bench, compiled",
     "torch": "teleport_bench, in torch",
     "vmap": "vmap",
     "loop": "loop over modules",
 }
-LOOKS: dict[str, dict[str, Any]] = {
-    who: {"color": colour, "marker": marker, "markersize": 5, "markeredgecolor": "white"}
-    for who, colour, marker in zip(WHO, (BLUE, CYAN, GREEN, VERMILION), "osDX", strict=True)
-}
+LOOKS = dict(zip(WHO, zip((BLUE, CYAN, GREEN, VERMILION), "osDX", strict=True), strict=True))
+"""The colour and the marker of each."""
+FLOOR = "the floor, D-SGD"
 MODELS = {"logistic": "logistic regression", "mlp": "MLP 64-64-10", "lenet": "LeNet, 28x28"}
 METHODS = {"dsgd": "D-SGD", "teleportation": "TELEPORTATION, k = 8"}
 
@@ -74,8 +73,8 @@ CASE = ("kind", "model", "method", "nodes", "graph", "who")
 Rows = list[dict[str, Cell]]
 
 
-def build(data: pd.DataFrame, machine: Mapping[str, Any]) -> tuple[list[Table], Figures]:
-    """Return the tables, and the figure by name."""
+def build(data: pd.DataFrame, machine: Mapping[str, Any]) -> tuple[list[Table], list[Drawing]]:
+    """Return the tables and the figure."""
     kinds = {str(kind): samples for kind, samples in data.groupby("kind", sort=False)}
     rounds = kinds.get("rounds", data[:0])
     tables = [_updates(rounds, machine)] if len(rounds) else []
@@ -89,7 +88,7 @@ def build(data: pd.DataFrame, machine: Mapping[str, Any]) -> tuple[list[Table], 
         "model": _models,
     }
     tables += [build(kinds[kind], machine) for kind, build in others.items() if kind in kinds]
-    return tables, {"updates": _figure(rounds, machine)} if len(rounds) else {}
+    return tables, [_figure(rounds, machine)] if len(rounds) else []
 
 
 def _speed(sample: Any) -> str:
@@ -122,7 +121,9 @@ def _updates(rounds: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
         "its products: only its matrix products, in their own sizes, by torch.bmm.",
         SPREAD_NOTE,
     ]
-    return Table.of("updates", "Node-updates per second", rows, WHO, notes=notes)
+    loops = rounds[rounds["who"] == "loop"].get("times_ours", pd.Series())
+    headline = describe_speed_up("a loop over modules, with built-in models", loops)
+    return Table.of("updates", "Node-updates per second", rows, WHO, notes=notes, headline=headline)
 
 
 def _few_tokens(rounds: pd.DataFrame) -> Table:
@@ -226,7 +227,9 @@ def _modules(modules: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
             "and batched products. The models of modules_of_the_field.py have their own batches, "
             "and only race against the best."
         )
-    return Table.of("modules", "Rounds of torch modules", rows, notes=notes)
+    over_best = modules.get("over_best", pd.Series())
+    headline = describe_speed_up("the best plain torch, with torch modules", over_best)
+    return Table.of("modules", "Rounds of torch modules", rows, notes=notes, headline=headline)
 
 
 def _against_best(sample: Any) -> dict[str, Cell]:
@@ -263,28 +266,31 @@ def _models(models: pd.DataFrame, machine: Mapping[str, Any]) -> Table:
     )
 
 
-def _figure(rounds: pd.DataFrame, machine: Mapping[str, Any]) -> dict[str, bytes]:
+def _figure(rounds: pd.DataFrame, machine: Mapping[str, Any]) -> Drawing:
     """Draw the speed (active nodes times rounds per second) against n, a panel for each model."""
-    models = [model for model in MODELS if (rounds["model"] == model).any()]
-    with canvas("updates", 2.6 * len(models) + 0.4, 3.2) as figure:
-        panels = figure.subplots(1, len(models), squeeze=False)[0]
-        for ax, model in zip(panels, models, strict=True):
-            data = rounds[rounds["model"] == model].sort_values("nodes")
-            for (who, method), line in data.groupby(["who", "method"], sort=False):
-                look = LOOKS[str(who)] | {"linestyle": "-" if method == "dsgd" else (0, (2, 1))}
-                ax.plot(line["nodes"], line["updates_per_second"], markeredgewidth=0.5, **look)
-            floor = data[(data["who"] == "compiled") & (data["method"] == "dsgd")]
-            ax.plot(floor["nodes"], floor["floor_updates_per_second"], color=BLACK, linewidth=1)
-            ax.set(xscale="log", yscale="log", title=MODELS[model], xlabel="nodes n")
-            fixed_ticks(ax.xaxis, sorted({16, 64, 256} & {*data["nodes"]}))
-            ax.yaxis.set_minor_formatter(NullFormatter())  # labels at powers of ten are enough
-        panels[0].set_ylabel("node-updates per second")
-        measured = [who for who in WHO if (rounds["who"] == who).any()]
-        handles = [
-            Line2D([], [], color=BLACK, linewidth=1, label="the floor, D-SGD"),
-            *(Line2D([], [], label=WHO[who], **LOOKS[who]) for who in measured),
-            Line2D([], [], color="#777777", label="D-SGD, ring"),
-            Line2D([], [], color="#777777", linestyle=(0, (2, 1)), label=METHODS["teleportation"]),
-        ]
-        figure.suptitle(machine_line(machine), fontsize=9)
-        return render(figure, handles=handles)
+    styles = {FLOOR: Style(BLACK, "", ())} | {
+        f"{METHODS[method]}: {WHO[who]}": Style(*LOOKS[who], () if method == "dsgd" else (2, 1))
+        for method in METHODS
+        for who in WHO
+    }
+    panels = {}
+    for model in (model for model in MODELS if (rounds["model"] == model).any()):
+        data = rounds[rounds["model"] == model].sort_values("nodes")
+        lines = []
+        for (method, who), cases in data.groupby(["method", "who"]):
+            name = f"{METHODS[str(method)]}: {WHO[str(who)]}"
+            lines.append(measured_line(name, cases["nodes"], cases["updates_per_second"]))
+            if (method, who) == ("dsgd", "compiled"):
+                rates = cases["floor_updates_per_second"]
+                lines.append(measured_line(FLOOR, cases["nodes"], rates))
+        panels[MODELS[model]] = lines
+    return draw_measurements(
+        "updates",
+        "Node-updates per second on a ring, by the number of nodes",
+        panels,
+        styles,
+        x="nodes n",
+        y="node-updates per second",
+        note=f"{machine_line(machine)}.",
+        shares_y=False,
+    )
