@@ -94,7 +94,7 @@ def draw_panel(ax: Axes, panel: Panel, chart: Chart) -> None:
 
 def _label_points(ax: Axes, panel: Panel, chart: Chart) -> None:
     """Write the texts of a panel's points, once its layout is final."""
-    to_points = Affine2D().translate(*-ax.bbox.min).scale(72 / ax.figure.dpi)
+    to_points = Affine2D().translate(-ax.bbox.x0, -ax.bbox.y0).scale(72 / ax.figure.dpi)
     look: dict[str, Any] = {"ha": "center", "va": "center", "fontsize": "x-small"}
     look |= {"parse_math": False, "in_layout": False}
 
@@ -105,7 +105,8 @@ def _label_points(ax: Axes, panel: Panel, chart: Chart) -> None:
         return box.width, box.height
 
     others = (each.get_window_extent() for each in (*ax.texts, ax.get_legend()) if each)
-    taken = [tuple(box.transformed(to_points).extents) for box in others]
+    boxes = (box.transformed(to_points) for box in others)
+    taken = [(box.x0, box.y0, box.x1, box.y1) for box in boxes]
     area = ax.bbox.transformed(to_points)
     from_data = ax.transData + to_points
     to_data = from_data.inverted().transform

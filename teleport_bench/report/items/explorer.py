@@ -156,7 +156,7 @@ def _first_place(
 
     Runs that two methods share, as with k = n, only count once: one curve would hide the other.
     """
-    ids = {run.seed_group: run.id for run in runs}
+    ids: dict[Hashable, str] = {run.seed_group: run.id for run in runs}
     preferred = {run.seed_group for run in (main.select(runs) if main else runs)}
 
     def count_curves(place: Sequence[int]) -> list[int]:
