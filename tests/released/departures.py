@@ -76,6 +76,7 @@ CHANGED: dict[str, str] = {
 """What programs get otherwise than from the latest release. A new release empties it."""
 
 CORRECTED: dict[str, str] = {
+    "588b8d65, blocks_folder, ratio.csv, ('base (degree 1)',": "CSV files call this graph base-2.",
     **{
         f"{release}, launch_checkpoint, gap.csv, row 0, bytes_per_node_mean:": ONE_HOP
         for release in ("588b8d65", "fa1aa09f")
