@@ -20,7 +20,7 @@ RESULTS = ROOT / "results" / "versus"
 PAGE, README, FINDINGS = "results/versus/README.md", "README.md", "docs/results/findings.md"
 BUDGETS = ("equal-rounds", "equal-gradients", "equal-time")
 NODES = (16, 64, 256, 1024)
-GRAPHS = {"ring": "ring", "exponential": "exponential", "Base-2": "base (degree 1)"}
+GRAPHS = {"ring": "ring", "exponential": "exponential", "Base-2": "base-2"}
 ROUNDS = {"mnist": 1000, "fashion_mnist": 2000, "cifar10": 5000}
 
 
@@ -103,7 +103,7 @@ def test_the_cells_at_equal_rounds_follow_from_the_raw_records():
         for n in NODES:
             cells = block.set_index("method").filter(like=f"test_accuracy_rows_nodes{n}_")
             cells.columns = [column.rpartition("_")[2] for column in cells]
-            where = (data.split()[0], graph.split()[0], n)
+            where = (data.split()[0], graph.removesuffix("-2"), n)
             dsgd, teleportation = reported(*where, "dsgd"), reported(*where, "teleportation")
             for method, values in (("D-SGD", dsgd), ("TELEPORTATION", teleportation)):
                 expected = [values.mean(), values.std(ddof=1)]
@@ -195,7 +195,7 @@ def test_the_leads_over_the_best_dsgd_follow_from_the_raw_records(k):
     assert len(lows) == (32 if k else 17)
     for (data, graph, column), low in lows.items():
         n = int(column.partition("nodes")[2].removesuffix("_low"))
-        where = data.split()[0], graph.split()[0], n
+        where = data.split()[0], graph.removesuffix("-2"), n
         pairs = tuned(*where, "teleportation", k or n)[1], best_dsgd(*where)
         interval = stats.ttest_rel(*map(final_accuracies, pairs)).confidence_interval()
         assert 100 * low == pytest.approx(interval.low)
