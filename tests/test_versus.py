@@ -131,6 +131,17 @@ def best_learning_rate(trials):
     return finished["spec.lr"][scores.round(12).idxmax()]
 
 
+def rate_with_margin(trials):
+    """Prefer the rates whose next higher one has finished, within 1 % of the best one's gain."""
+    curves = trials.set_index("spec.lr").sort_index()["curves.validation_accuracy_rows"]
+    has_finished = trials.set_index("spec.lr").sort_index()["status"] == "finished"
+    start, *_, end = curves[best_learning_rate(trials)]
+    is_safe = has_finished & has_finished.shift(-1, fill_value=True)
+    is_close = curves[is_safe].str[-1].astype(float) > end - 0.01 * (end - start)
+    safe = trials[trials["spec.lr"].isin(is_close.index[is_close])]
+    return best_learning_rate(safe if len(safe) else trials)
+
+
 @functools.cache
 def trained_runs():
     """Return the raw records of versus/trained, by data, graph, n, algorithm, k and form."""
@@ -146,7 +157,7 @@ def tuned(data, graph, n, algorithm, active, form="usual"):
     """Tune a method again, and return its best trial's score and its five reported runs."""
     runs = trained_runs().get_group((data, graph, n, algorithm, active, form))
     trials, runs = runs[runs["spec.seed"] == 100], runs[runs["spec.seed"] < 100]
-    best = best_learning_rate(trials)
+    best = rate_with_margin(trials)
     assert len(trials) >= 7
     assert trials["spec.lr"].min() < best < trials["spec.lr"].max()
     runs = runs[runs["spec.lr"] == best]
@@ -192,7 +203,7 @@ def test_the_leads_over_the_best_dsgd_follow_from_the_raw_records(k):
     name = f"difference, TELEPORTATION (k={k or 'n'}) against D-SGD*"
     rows = table("trained", "equal-rounds").query(f"method == '{name}'")
     lows = rows.set_index(["problem.data", "topology"]).filter(like="_low").stack().dropna()
-    assert len(lows) == (32 if k else 17)
+    assert len(lows) == (36 if k else 18)
     for (data, graph, column), low in lows.items():
         n = int(column.partition("nodes")[2].removesuffix("_low"))
         where = data.split()[0], graph.removesuffix("-2"), n
