@@ -228,6 +228,16 @@ def _same_folder_of_data() -> Iterator[None]:
 
 
 @pytest.fixture
+def steady_caches() -> None:
+    """Clear now what an earlier test's edits or data would clear at this test's first run."""
+    from teleport_bench.core.registry import holding_versions
+    from teleport_bench.data.watched import forget_changed_data
+
+    with holding_versions():
+        forget_changed_data()
+
+
+@pytest.fixture
 def require_data() -> Callable[[str], None]:
     """Return a function that skips the test unless TELEPORT_BENCH_DATA has a named data set."""
 

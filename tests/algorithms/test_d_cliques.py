@@ -82,6 +82,7 @@ def test_each_seed_has_cliques_for_its_labels_which_its_record_keeps(monkeypatch
     assert [tb.simulate(record, network).time.tolist() for record in records] == times
 
 
+@pytest.mark.usefixtures("steady_caches")
 def test_a_users_topology_gets_the_labels() -> None:
     seen = []
 

@@ -48,6 +48,7 @@ def test_only_settings_that_change_costs_are_planned_again(monkeypatch):
     assert len(calls) == 4
 
 
+@pytest.mark.usefixtures("steady_caches")
 def test_trials_share_their_events_even_after_an_interrupt(monkeypatch):
     spec = tb.RunSpec(algorithm="swift", **RUN | {"rounds": 20, "network": NETWORK})
     calls = count_calls(monkeypatch, Events, "next_round")
