@@ -552,7 +552,7 @@ MUTATIONS = [
         "teleport_bench/core/reads.py",
         "            reads.files[given] = path, stamp",
         "            pass",
-        WALK,
+        "execution/test_walks.py::test_workers_record_what_they_used",
     ),
     Mutation(
         "an edited export is replaced",
@@ -566,7 +566,7 @@ MUTATIONS = [
         f"{REPORT}/ownership.py",
         "    if unlisted:",
         "    if False:",
-        WALK,
+        "report/test_ownership.py::test_an_export_spares_typed_and_edited_tables_and_its_earlier_items",
     ),
 ]
 

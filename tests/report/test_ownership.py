@@ -189,6 +189,11 @@ def test_an_export_spares_typed_and_edited_tables_and_its_earlier_items(
         return bench("report", suite, "--out", out, "--to", tmp_path, *words)
 
     table = tmp_path / "suite/tables/gap.tex"
+    table.parent.mkdir(parents=True)
+    table.write_text("typed by hand")
+    assert "has tables/gap.tex, which teleport-bench did not write" in export("--only", "gap").err
+    assert table.read_text() == "typed by hand"
+    table.unlink()
     assert export("--only", "gap").code == 0
     written = table.read_bytes()
     assert "gap." not in export("--only", "step-sizes").err
