@@ -431,7 +431,6 @@ def test_the_description_says_why_nodes_are_computed_one_at_a_time():
 
 
 @pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no TorchScript")
-@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
 def test_a_module_of_torchscript_is_computed_one_node_at_a_time():
     def make():
         return torch.jit.script(nn.Sequential(nn.Linear(4, 4), nn.Tanh()))

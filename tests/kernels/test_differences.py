@@ -102,7 +102,6 @@ def test_differences_have_derivatives_and_batches() -> None:
     torch.testing.assert_close(tracked.grad, laplacian.T @ x)
 
 
-@pytest.mark.filterwarnings("ignore:.*torch.jit.script.*")
 def test_differences_work_in_forward_mode_and_in_compiled_functions() -> None:
     mixing = MATRICES["directed"]
     x = rows(9, 2, torch.float64)

@@ -92,7 +92,6 @@ def test_gradients_through_vmap_equal_those_of_a_loop() -> None:
     torch.testing.assert_close(found, torch.stack([torch.func.grad(loss)(row) for row in x]))
 
 
-@pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated")
 @pytest.mark.parametrize("source", [None, SOURCE])
 def test_forward_mode_mixes_the_tangent(source: Tensor | None) -> None:
     n = 6 if source is None else 8
@@ -129,7 +128,6 @@ def transformed(transform: str, op: Callable[[Tensor], Any]) -> Any:
         return op(forward_ad.make_dual(x, x.clone()))
 
 
-@pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated")
 @pytest.mark.parametrize("transform", ["vmap", "jvp", "grad", "vmap of grad", "dual"])
 @pytest.mark.parametrize("argument", ["x", "grad", "lr", "momentum", "into", "consensus"])
 def test_unsupported_transforms_are_refused_with_a_remedy(transform: str, argument: str) -> None:

@@ -15,7 +15,6 @@ peft = pytest.importorskip("peft")
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:teleport_bench. computing the models"),
-    pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated"),
 ]
 
 
