@@ -313,10 +313,9 @@ def restored(request: pytest.FixtureRequest) -> Iterator[None]:
     yield
     if plugins.LOADED:  # each has added its folder
         sys.path[:] = [folder for folder in sys.path if folder in folders]
-    if any(kind.entries() != entries for kind, entries in components):
-        for kind, entries in components:
+    for kind, entries in components:
+        if kind.entries() != entries:
             kind.restore(entries)
-        registry.clear_component_caches()  # the next test may give the same names to others
     for table, content in tables:
         dict.clear(table)
         dict.update(table, content)

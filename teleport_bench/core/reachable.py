@@ -57,7 +57,6 @@ class Reachable:
             self._visit(self._ahead.pop(0))
             if not self._ahead:
                 self._add_attributes_of_modules()
-        del self._met, self._home  # they would keep the component alive
 
     def meet(self, value: Any) -> None:
         """Look into a function, class or module later, unless it is only known by its name."""

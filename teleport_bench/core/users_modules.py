@@ -2,6 +2,7 @@
 
 import ast
 import contextlib
+import functools
 import hashlib
 import importlib.util
 import inspect
@@ -127,8 +128,10 @@ def with_imports(names: Iterable[str], skipped: Collection[str] = ()) -> dict[st
     return modules
 
 
-def imports_of(code: CodeType, package: str | None) -> Iterator[str]:
-    """Yield the names of the modules that some code may import."""
+@functools.lru_cache(maxsize=4096)
+def imports_of(code: CodeType, package: str | None) -> frozenset[str]:
+    """Return the names of the modules that some code may import."""
+    names = set[str]()
     parts = (package or "").split(".")
     above = [".".join(parts[:n]) for n in range(len(parts) + 1)]  # for relative imports
     for part in nested(code):
@@ -137,9 +140,10 @@ def imports_of(code: CodeType, package: str | None) -> Iterator[str]:
             name = instruction.argval
             if instruction.opname == "IMPORT_NAME":
                 parents = [f"{start}.{name}".strip(".") for start in above]
-                yield from parents
+                names.update(parents)
             elif instruction.opname == "IMPORT_FROM":
-                yield from (f"{parent}.{name}" for parent in parents)
+                names.update(f"{parent}.{name}" for parent in parents)
+    return frozenset(names)
 
 
 def nested(code: CodeType) -> Iterator[CodeType]:

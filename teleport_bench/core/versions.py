@@ -9,7 +9,6 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path, PurePosixPath
 from types import ModuleType
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from teleport_bench.core import reads, users_modules
 from teleport_bench.core.paths import portable
@@ -25,6 +24,7 @@ class Version:
     """The parts of one component's version, each with a name such as "file split.json"."""
 
     def __init__(self, component: Any) -> None:
+        self.component = component
         self._seen = Reachable(component)
         self._in_memory = dict(self._seen.versions)
         """Unlike `_seen`, it leaves out what runs have changed, such as a cache that they fill."""
@@ -64,9 +64,9 @@ class Version:
         versions = {name: kept.get(name) or self._version_outside(name) for name in names}
         return {name: version for name, version in versions.items() if version}
 
-    def take_edits(self, component: Any) -> bool:
+    def take_edits(self) -> bool:
         """Adopt what has changed in memory since `settle`, and tell whether any part differs."""
-        before, self._seen = self._seen.versions, Reachable(component)
+        before, self._seen = self._seen.versions, Reachable(self.component)
         self._in_memory = {
             name: self._in_memory[name] if before.get(name) == version else version
             for name, version in self._seen.versions.items()
@@ -75,9 +75,9 @@ class Version:
         _, later = self._observed()
         return before != self._seen.versions or self.present(later) != later
 
-    def settle(self, component: Any) -> None:
+    def settle(self) -> None:
         """Note the state in which runs have left the component, which is no edit."""
-        self._seen = Reachable(component)
+        self._seen = Reachable(self.component)
 
     def _reads(self, modules: dict[str, ModuleType]) -> Iterator[tuple[Reads, bool]]:
         """Yield the reads of the component, each with whether an import has made them."""
@@ -124,25 +124,35 @@ class Version:
         return None
 
 
-_VERSIONS: WeakKeyDictionary[Any, Version] = WeakKeyDictionary()
+_VERSIONS: dict[str, Version] = {}
+"""By a description such as "algorithm 'mine'". Each call of the package examines all of these, so a
+component that is registered again replaces the version of the one before.
+"""
 
 
-def version_of(component: Any) -> Version:
+def version_of(description: str, component: Any) -> Version:
     """Return the version of a component. It follows memory as far as `take_edits` was called."""
-    if component not in _VERSIONS:
-        _VERSIONS[component] = Version(component)
-    return _VERSIONS[component]
+    version = _VERSIONS.get(description)
+    if version is None or version.component is not component:
+        version = _VERSIONS[description] = Version(component)
+    return version
+
+
+def forget(description: str) -> None:
+    """Stop following a component that is no longer registered."""
+    _VERSIONS.pop(description, None)
 
 
 def take_edits() -> bool:
     """Update all versions to what the user has changed in memory; tell whether there was any."""
-    before = [version.digest for version in _VERSIONS.values()]
+    versions = [*_VERSIONS.values()]
+    before = [version.digest for version in versions]
     users_modules.forget_patched()
-    changes = [version.take_edits(component) for component, version in [*_VERSIONS.items()]]
-    return any(changes) or before != [version.digest for version in _VERSIONS.values()]
+    changes = [version.take_edits() for version in versions]
+    return any(changes) or before != [version.digest for version in versions]
 
 
 def settle() -> None:
     """Note the state in which runs have left all components."""
-    for component, version in [*_VERSIONS.items()]:
-        version.settle(component)
+    for version in [*_VERSIONS.values()]:
+        version.settle()

@@ -35,7 +35,7 @@ def own_components(settings: Mapping[str, Any]) -> list[str]:
 
 def own_modules(settings: Mapping[str, Any]) -> dict[str, str]:
     """Return the version of each module that defines a run's components, or that they import."""
-    components = [component for _, component in users_components(settings)]
+    components = dict(users_components(settings))
     if not components:
         return {}
     # A plugin may configure a component that another module defines. It may also just collect
@@ -49,8 +49,8 @@ def own_modules(settings: Mapping[str, Any]) -> dict[str, str]:
     }
     of_plugins = [plugins.MODULE_PREFIX + name for name in files]
     modules = users_modules.with_imports(of_plugins, skipped=defining.difference(of_plugins))
-    for component in components:
-        modules |= version_of(component).modules()
+    for description, component in components.items():
+        modules |= version_of(description, component).modules()
     return {name: users_modules.loaded(modules[name]).version for name in sorted(modules)}
 
 
@@ -58,7 +58,7 @@ def own_parts(settings: Mapping[str, Any]) -> dict[str, dict[str, str]]:
     """Return the versions of the functions, variables and files of each user's component."""
     parts = {}
     for description, component in users_components(settings):
-        version = version_of(component)
+        version = version_of(description, component)
         # Data count by their samples, wherever those come from.
         is_data = description.startswith(registry.DATA.kind)
         parts[description] = version.code() if is_data else version.parts()

@@ -277,7 +277,8 @@ def changes_of_code(
         reasons += _change_of_code(describe_module(name), then, now, upgrade)
     for description, parts in code.get("parts", {}).items():
         if description in components:
-            for name, now in version_of(components[description]).present(parts).items():
+            version = version_of(description, components[description])
+            for name, now in version.present(parts).items():
                 reasons += _change_of_part(name, parts[name], now, upgrade)
     if plugins := code.get("plugins"):
         present = used_versions(settings)

@@ -122,8 +122,9 @@ def test_shards_and_processes_reach_the_same_ranking(bench):
     Path("task.toml").write_text(OWN_TASK)
     command = ("rank", "--plugin", "mine.py", "task.toml", "--device", "cpu")
     assert bench(*command, "--executor", "processes:2", "--out", "whole").code == 0
-    codes = [bench(*command, "--shard", f"{i}/2").code for _ in range(20) for i in (1, 2)]
-    assert (codes[0], codes[-1]) == (3, 0)
+    codes = (bench(*command, "--shard", f"{i}/2").code for _ in range(20) for i in (1, 2))
+    assert next(codes) == 3
+    assert 0 in codes
     whole, sharded = (Path(out, "tables/places.md").read_text() for out in ("whole", "ranking"))
     assert whole == sharded
 

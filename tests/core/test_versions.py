@@ -12,8 +12,9 @@ from pathlib import Path
 import pytest
 
 import teleport_bench as tb
-from teleport_bench.core import plugins, registry
+from teleport_bench.core import plugins, registry, versions
 from teleport_bench.core.digests import is_own
+from teleport_bench.core.reachable import Reachable
 from teleport_bench.record.own_components import own_modules
 from teleport_bench.record.validity import Kind, Question, reasons_against
 
@@ -321,3 +322,24 @@ def test_modules_that_compilers_build_are_not_code_of_the_user(name, file, count
     module = type(sys)(name)
     module.__file__ = str(tmp_path / file)
     assert is_own(module) == counts
+
+
+def test_a_run_only_examines_the_components_that_are_still_registered(monkeypatch):
+    def define(name):  # as a notebook's cell does each time that it runs
+        tb.SCHEDULES.register(name)(lambda rounds: lambda t: 1 - t / rounds)
+
+    def count_examined():
+        examined = []
+        with monkeypatch.context() as patch:
+            patch.setattr(versions, "Reachable", lambda c: examined.append(c) or Reachable(c))
+            tb.run(tb.RunSpec(algorithm="dsgd", nodes=2, problem="quadratic", lr=0.1, rounds=1))
+        return len(examined)
+
+    define("mine")
+    at_first = count_examined()
+    snapshot = tb.SCHEDULES.entries()
+    for name in ("mine", "mine", "other"):
+        define(name)
+        count_examined()
+    tb.SCHEDULES.restore(snapshot)
+    assert count_examined() == at_first
