@@ -53,8 +53,13 @@ def records_to_borrow(suite: Suite, folder: Path) -> Records:
 def store_to_borrow(suite: Suite, folder: Path) -> Store:
     """Return the store that has the records of `records_to_borrow`."""
     assert suite.spec.runs_from
-    name = suite_name(suite.spec.runs_from, "small" if suite.scale_note else "full")
-    return Store(published_to_borrow(suite, folder) or output_folder(suite, folder) / name)
+    scale: Scale = "small" if suite.scale_note else "full"
+    return Store(folder_to_borrow(suite.spec.runs_from, scale, output_folder(suite, folder)))
+
+
+def folder_to_borrow(name: str, scale: Scale, out: Path) -> Path:
+    """Return the results folder of a `runs_from`: in an output folder, or else the published."""
+    return published_in_place_of(name, scale, out) or out / suite_name(name, scale)
 
 
 def note_changes_of_source(suite: Suite, folder: Path, records: Records) -> None:

@@ -101,6 +101,17 @@ def test_a_finished_suite_is_expanded_once_and_has_the_stored_report(monkeypatch
     assert main(["report", str(path), "--out", str(tmp_path), "--check"]) == 0
 
 
+def test_a_report_of_borrowed_runs_takes_the_rounds_that_they_were_made_with(monkeypatch, tmp_path):
+    (tmp_path / "timed.toml").write_text(SUITE)
+    assert main(["run", str(tmp_path / "timed.toml"), "--out", str(tmp_path)]) == 0
+    mine = tmp_path / "mine.toml"
+    table = 'table = [{ name = "own", values = ["rounds"] }]'
+    mine.write_text(f'title = "Mine"\nruns_from = "timed.toml"\n{table}')
+    calls = count_calls(monkeypatch, Spending, "rounds_for")
+    assert (main(["report", str(mine), "--out", str(tmp_path)]), calls) == (0, [])
+    assert tb.load_results(tmp_path / "mine").runs["status"].tolist() == ["finished"]
+
+
 def test_problems_of_one_size_share_a_plan_unless_their_labels_make_the_graph(monkeypatch):
     calls = count_calls(monkeypatch, Spending, "rounds_for")
     problem = {"name": "classification", "data": "digits", "model": "logistic"}
