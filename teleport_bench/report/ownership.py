@@ -63,13 +63,16 @@ def refuse_foreign(folder: Path, report: Report, names: Iterable[str]) -> None:
     Raises:
         UserError: If the folder has another kind of report, or a file that must not be replaced.
     """
+    # Another process may be writing here. It lists a file before it writes it, and suite.json tells
+    # of itself, so whatever exists at this point is known to the two look-ups after it.
+    existing = sorted({name for name in names if _exists(folder / name)})
     stored = stored_report(folder)
     if stored not in (None, report) and (report, stored) not in GUESTS:
         raise _other_report_error(folder, stored, report)
     listed = written_files(folder)
     edited = []
     unlisted = []
-    for name in sorted({name for name in names if _exists(folder / name)}):
+    for name in existing:
         if name not in listed:
             unlisted.append(name)
         elif not _takes_over(report, owner := listed[name].report):

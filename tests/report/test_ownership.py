@@ -350,3 +350,16 @@ def test_results_do_not_name_the_home_folder(tmp_path, texts, run, monkeypatch):
 )
 def test_home_folders_of_other_machines_are_hidden_too(text, expected):
     assert without_home(text) == expected
+
+
+def test_a_suite_that_another_process_stores_meanwhile_is_not_foreign(
+    tmp_path, finished_tables, monkeypatch
+):
+    def look_and_be_overtaken(folder):
+        stored = stored_report(folder)
+        shutil.copy(finished_tables / "out" / "suite" / "suite.json", folder)
+        return stored
+
+    monkeypatch.setattr(ownership, "stored_report", look_and_be_overtaken)
+    refuse_foreign(tmp_path, Report.SUITE, ["suite.json"])
+    assert stored_report(tmp_path) is Report.SUITE
