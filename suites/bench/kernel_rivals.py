@@ -84,9 +84,13 @@ def fused_sgd(i: Operands, *lists: Sequence[Tensor]) -> None:
     )
 
 
+def step_alone(i: Operands) -> Callable[[], None]:
+    """Return the fused SGD step of all rows in place, without a gossip."""
+    return functools.partial(fused_sgd, i, [i.x], [i.grad], [i.momentum])
+
+
 def step(i: Operands) -> Rivals:
     """Return the rivals of `sgd_mix` with momentum."""
-    fused = functools.partial(fused_sgd, i, [i.x], [i.grad], [i.momentum])
 
     def added() -> None:
         torch.add(i.grad, i.momentum, alpha=i.beta, out=i.momentum)
@@ -108,7 +112,7 @@ def step(i: Operands) -> Rivals:
 
     rivals: Rivals = {
         f"{first}, {name}": functools.partial(after, update, prepare)
-        for first, update in (("fused SGD", fused), ("add, add", added))
+        for first, update in (("fused SGD", step_alone(i)), ("add, add", added))
         for name, prepare in gossip(i).items()
     }
     return rivals | {COMPILED: compiled}

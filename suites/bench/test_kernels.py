@@ -6,7 +6,8 @@
 Every result is checked before it is timed. Each call has the same tensors, as in a training loop,
 so small ones are in the cache. Each case of kernel_cases.py is a race of `teleport_kernels` against
 the fastest rival of kernel_rivals.py: `eager` without `torch.compile`, and `torch` of all. What
-Triton mixes on the chip is also timed through the scratch buffer.
+Triton mixes on the chip is also timed through the scratch buffer. The floor of `sgd_mix` is torch's
+fused SGD step without any gossip, which moves the same bytes.
 """
 
 from __future__ import annotations
@@ -48,6 +49,8 @@ PROBE_CALLS = 20
 """The calls of a CUDA graph whose time tells how many a sample needs."""
 SCRATCH = "scratch"
 """The timer of our kernel through the scratch buffer, in cases that it mixes on the chip."""
+STEP = "step"
+"""The timer of torch's fused SGD step alone, in cases of `sgd_mix` that move no model."""
 
 RIVALS = {
     "gossip_mix": kernel_rivals.gossip,
@@ -121,12 +124,16 @@ def race(
     (rows, width), k = case.shape, i.mixing.n_rows
     source, *_, result = (each[:k] for each in kernel_cases.buffers(case.shape, case.dtype, device))
     calls = {"copy": copier(source, result), **calls}
+    if case.op == "sgd_mix" and not case.variant:
+        calls[STEP] = kernel_rivals.step_alone(i)
     how = {"brief": races.is_brief, "least": kernel_cases.least_calls(case, i)}
     timers = {who: CallTimer(call, device, **how) for who, call in calls.items()}
     times = in_turns(timers, races.turns)
     if SCRATCH in times:
         facts[OURS]["scratch_seconds"] = statistics.median(times[SCRATCH])
         facts[OURS] |= Ratio.of(times[SCRATCH], times[OURS]).facts("scratch_times_ours")
+    if STEP in times:
+        facts[OURS] |= Ratio.of(times[OURS], times[STEP]).facts("times_step")
 
     moved = bytes_moved(case.op, k, width, case.dtype.itemsize, momentum=True)
     copied = bytes_moved("gossip_mix", k, width, case.dtype.itemsize)

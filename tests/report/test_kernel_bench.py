@@ -60,7 +60,7 @@ def test_a_run_leaves_tables_a_figure_and_all_samples(measured: Path) -> None:
     names = {p.relative_to(measured).as_posix() for p in measured.rglob("[!.]*") if p.is_file()}
     tables = {
         f"tables/{name}.{form}"
-        for name in ("in-cache", "rivals", "times-a-copy")
+        for name in ("in-cache", "rivals", "times-a-copy", "times-the-step")
         for form in ("md", "csv", "tex")
     }
     figures = {

@@ -35,6 +35,10 @@ EAGER_NOTE = "torch.compile was left out, and may be faster: `kernels --rivals a
 WORK_NOTE = (
     "sgd_mix is with momentum. In a teleport an eighth of the rows move, or all of 32 or fewer."
 )
+STEP_NOTE = (
+    "The step is torch's fused SGD alone, which moves the same bytes as sgd_mix. What is above 1 "
+    "is the cost of the gossip."
+)
 EARLIER_NOTE = (
     "The times of torch are left out, since an earlier release measured them without giving torch "
     "the memory of its result. They are in benchmark.csv; measure again to compare."
@@ -79,6 +83,8 @@ def build(data: pd.DataFrame, machine: Mapping[str, Any]) -> tuple[list[Table], 
     data = data[~swept]
     ours = data[data["who"] == OURS]
     tables = [_times_copy(ours, setting)] if len(ours) else []
+    if len(stepping := _with_step(ours)):
+        tables.append(_times_step(stepping, setting))
     if "times_copy_in_cache" in ours and ours["times_copy_in_cache"].notna().any():
         tables.append(_in_cache(ours[ours["times_copy_in_cache"].notna()], setting))
     if len(ours) < len(data):
@@ -126,6 +132,7 @@ def _rival_label(data: pd.DataFrame) -> str:
 
 def _chosen(data: pd.DataFrame, setting: str) -> Table:
     """Tabulate the cases that a user has chosen, one in each row."""
+    has_step = len(_with_step(data)) > 0
     rows = []
     for _, race in data.groupby([*KINDS, "shape"], sort=False):
         by: Any = race.set_index("who").to_dict("index")
@@ -136,6 +143,7 @@ def _chosen(data: pd.DataFrame, setting: str) -> Table:
             "a call": format_seconds(float(f"{ours['seconds']:.3g}")),
             "GB/s": f"{ours['gb_per_s']:.3g}",
             "ours / copy": ratio(ours, "times_copy", "{:.2f}"),
+            **({"ours / step": ratio(ours, "times_step", "{:.2f}")} if has_step else {}),
             "torch / ours": ratio(by.get("torch", {}), "times_ours", "{:.2f}"),
         }
         rows.append(row)
@@ -147,6 +155,7 @@ def _chosen(data: pd.DataFrame, setting: str) -> Table:
         f"{setting}. Medians over turns with a copy of the same rows and with the "
         f"best form of plain torch, which benchmark.csv names. {WORK_NOTE} GB/s counts the bytes "
         "that the op must read and write.",
+        *[STEP_NOTE] * has_step,
         SPREAD_NOTE,
         *_notes_on_missing_rivals(data),
         *[EAGER_NOTE] * bool(data["is_eager"].any()),
@@ -224,6 +233,19 @@ def _times_copy(ours: pd.DataFrame, setting: str) -> Table:
         notes.append(f"On the host a call takes {each}, which a CUDA graph saves.")
     caption = "Time of each op, divided by the time of a copy of the same rows"
     return Table.of("times-a-copy", caption, _by_shape(ours, [*KINDS, "bound"], cells), notes=notes)
+
+
+def _with_step(data: pd.DataFrame) -> pd.DataFrame:
+    """Select the cases that were also timed against the SGD step alone."""
+    return data[data.get("times_step", pd.Series(index=data.index)).notna()]
+
+
+def _times_step(ours: pd.DataFrame, setting: str) -> Table:
+    """Tabulate the time of `sgd_mix`, relative to the SGD step without a gossip."""
+    cells = (ratio(row, "times_step", "{:.2f}") for _, row in ours.iterrows())
+    caption = "Time of sgd_mix, divided by the time of the step alone"
+    notes = [f"{setting}. {STEP_NOTE}", SPREAD_NOTE]
+    return Table.of("times-the-step", caption, _by_shape(ours, KINDS, cells), notes=notes)
 
 
 def _in_cache(ours: pd.DataFrame, setting: str) -> Table:
