@@ -81,20 +81,20 @@ class Match:
     sides: tuple[Side, Side]
     settings: Mapping[str, str]
     """Where they are compared, in the form of `Side.settings`."""
-    baseline_name: str = ""
-    """What the baseline is called, if not by its own name: "the best D-SGD", for example."""
+    names: tuple[str, str] = ("", "")
+    """What each side is called, if not by its own name: "the best D-SGD", for example."""
     faults: Mapping[str, tuple[str, str]] = field(default_factory=dict)
     """The faults that the two sides do not share: both values, by the name of the setting."""
 
     @property
     def method(self) -> str:
         """The name of the method."""
-        return self.sides[0].name
+        return self.names[0] or self.sides[0].name
 
     @property
     def baseline(self) -> str:
         """The name of the baseline."""
-        return self.baseline_name or self.sides[1].name
+        return self.names[1] or self.sides[1].name
 
     @property
     def own(self) -> Stat:

@@ -49,6 +49,10 @@ class Comparison:
     pair: Pair | None = None
     """The names under which the suite asks for it, if it does."""
 
+    def reversed(self) -> Comparison:
+        """Return the same comparison from the baseline's side, under the same `pair`."""
+        return Comparison(self.baseline, self.method, self.pair)
+
     def holder_of(self, key: str) -> PlannedRun:
         """Return the cell whose value of a setting says where they meet: the one that varies it."""
         return max(self.method, self.baseline, key=lambda cell: cell.role_of(key))

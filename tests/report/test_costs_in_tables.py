@@ -150,8 +150,26 @@ def test_a_pattern_stands_for_the_best_tuning_score_and_not_the_best_result(tune
         "  ring:  ahead by a factor of 8.0",
         "  star:  ahead by a factor of 4.0",
     ]
-    assert "marks the baseline with the best tuning score" in table.markdown()
+    assert "marks the form of a method with the best tuning score" in table.markdown()
     assert table.to_frame().dropna(subset="best_baseline")["method"].tolist() == ["B, heavy", "B"]
+
+
+def test_both_sides_may_be_the_best_of_their_forms(tuned):
+    methods = [A, A | {"label": "A, heavy", "momentum": 0.5}, *BASELINES]
+
+    def reported(spec):
+        return (1.0 if spec.n_active == 2 else 8.0) * (2 if spec.momentum else 1) ** spec.n_active
+
+    layout = {"difference": ["A*", "B*"]}
+    table = tuned(methods, layout, heavy_wins_on_the_ring, reported, GRAPHS)
+    marked = [row[1] for row in table.format_cells() if row[1].endswith(" *")]
+    assert marked == ["A, heavy *", "B, heavy *", "A *", "B *"]
+    assert [cell.mean for cell in cells_of(table, Difference)] == pytest.approx([1 / 32, 1 / 8])
+    assert table.headline.splitlines() == [
+        "The best A against the best B:",
+        "  ring:  ahead by a factor of 32",
+        "  star:  ahead by a factor of 8.0",
+    ]
 
 
 def test_each_column_of_a_pivot_has_its_own_best_baseline(tuned):
@@ -282,7 +300,8 @@ def test_an_exact_label_wins_over_a_pattern(tuned):
         (["A", "B*"], "'B' is not tuned: tune it"),
         (["A", "C*"], r"no method of the table has the label 'C\*'"),
         (["A", "A*"], r"no method of the table has the label 'A\*'"),
-        (["B*", "A"], r"no method of the table has the label 'B\*'"),
+        (["B*", "A"], "'B' is not tuned: tune it"),
+        (["C*", "A"], r"no method of the table has the label 'C\*'"),
     ],
 )
 def test_a_pattern_needs_other_tuned_methods_as_baselines(make_record, difference, message):

@@ -1,4 +1,4 @@
-"""Chooses the baseline for which a pattern in `difference`, such as "D-SGD*", stands.
+"""Chooses the method or baseline for which a pattern in `difference`, such as "D-SGD*", stands.
 
 The tuning score decides, so that the reported seeds choose nothing.
 """
@@ -75,6 +75,12 @@ def against_the_best(candidates: Sequence[Comparison], view: Results) -> list[Co
         return statistics.fmean(_score_of(view.choices[key]) for key in searches)
 
     return [max(contest, key=score) for contest in grouped(eligible, contest_of).values()]
+
+
+def of_the_best(candidates: Sequence[Comparison], view: Results) -> list[Comparison]:
+    """Keep, for each cell of a baseline, the method that the same rule chooses."""
+    best = against_the_best([each.reversed() for each in candidates], view)
+    return [each.reversed() for each in best]
 
 
 def _score_of(choice: Tuned) -> float:

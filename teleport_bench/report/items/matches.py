@@ -9,7 +9,7 @@ from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from teleport_bench.core.dotted_keys import is_part
 from teleport_bench.core.metrics import METRICS, PRICES, setting
 from teleport_bench.report.few_seeds import too_few_tuning_seeds
-from teleport_bench.report.items.best_baselines import against_the_best, name_of
+from teleport_bench.report.items.best_baselines import against_the_best, name_of, of_the_best
 from teleport_bench.report.items.cells import Configuration
 from teleport_bench.report.layout import Titles, unnamed_axes
 from teleport_bench.report.results import ReportedRun, Results, grouped
@@ -81,7 +81,7 @@ class Meetings:
         """All cells."""
         return [*self._sides.values()]
 
-    def match(self, comparison: Comparison, baseline_name: str = "") -> Match:
+    def match(self, comparison: Comparison, names: tuple[str, str] = ("", "")) -> Match:
         """Return a comparison with its results, and with the settings at which it stands."""
 
         def has_place(key: str) -> bool:
@@ -96,7 +96,7 @@ class Meetings:
         own, other = (
             self._sides[c.configuration] for c in (comparison.method, comparison.baseline)
         )
-        return Match((own, other), settings, baseline_name, self._unequal_faults(comparison))
+        return Match((own, other), settings, names, self._unequal_faults(comparison))
 
     def _unequal_faults(self, comparison: Comparison) -> dict[str, tuple[str, str]]:
         """Return the values of both sides for each fault in which they differ, by its name."""
@@ -140,7 +140,7 @@ class TableComparisons:
 
     Attributes:
         listed: All comparisons between its methods, by metric.
-        asked: Those of each pair in `difference`, by metric. A pattern has only the best baseline.
+        asked: Those of each pair in `difference`, by metric. A pattern has only its best match.
         variants: The groups of cells of one method that compete with each other, by metric.
     """
 
@@ -160,8 +160,10 @@ class TableComparisons:
             by_pair = grouped(listed, lambda comparison: comparison.pair)
             self.asked[name] = {pair: by_pair.get(pair, []) for pair in spec.pairs}
             for pair, of_pair in self.asked[name].items():
-                if pair[1] not in self._labels:
-                    self.asked[name][pair] = against_the_best(of_pair, view)
+                for label, choose in zip(pair, (of_the_best, against_the_best), strict=True):
+                    if label not in self._labels:
+                        of_pair = choose(of_pair, view)
+                self.asked[name][pair] = of_pair
 
     @property
     def named_labels(self) -> set[str]:
@@ -170,10 +172,16 @@ class TableComparisons:
         return {label for name in names for label in labels_like(name, self._labels)}
 
     @property
-    def best_baselines(self) -> list[PlannedRun]:
+    def best_matches(self) -> list[PlannedRun]:
         """The cells that a pattern in `difference` has chosen."""
         asked = (item for by_pair in self.asked.values() for item in by_pair.items())
-        cells = (c.baseline for (_, name), of in asked if name not in self._labels for c in of)
+        cells = (
+            cell
+            for pair, of_pair in asked
+            for each in of_pair
+            for name, cell in zip(pair, (each.method, each.baseline), strict=True)
+            if name not in self._labels
+        )
         return [cell for cell in cells if not self._cells[cell.configuration].runs[0].untuned]
 
     @property
@@ -231,8 +239,11 @@ class TableComparisons:
         unmet = []
         for pair, of_pair in self.asked[metric].items():
             method, baseline = (name_of(name, spec, self._labels) for name in pair)
+            method = method if pair[0] in (*self._labels, *spec.rename) else f"The {method}"
             baseline = baseline if pair[1] in (*self._labels, *spec.rename) else f"the {baseline}"
-            matches += [meetings.match(each, baseline) for each in of_pair]
+            # A method that is named by its label keeps the label of each of its variants.
+            names = "" if pair[0] in self._labels else method, baseline
+            matches += [meetings.match(each, names) for each in of_pair]
             if not of_pair:
                 heading = f"{in_prose(method)} against {in_prose(baseline)}"
                 reason = explain_unmet([run.planned for run in self._runs], [pair], metric=metric)

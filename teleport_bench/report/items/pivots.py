@@ -93,7 +93,7 @@ def build_pivot(view: Results, spec: TableSpec, compared: TableComparisons) -> T
     ordered = _order_rows(view, spec, cells, rows, compared, by_method_first=by_method_first)
     best = find_best(cells, spec, compared, lambda place: (place.block, place.at))
     places = places_of(cells)
-    chosen = {place for cell in compared.best_baselines for place in places[cell.configuration]}
+    chosen = {place for cell in compared.best_matches for place in places[cell.configuration]}
 
     titles = Titles(view.runs)
     stub = ["method", *row_keys] if by_method_first else [*row_keys, "method"]

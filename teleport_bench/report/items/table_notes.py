@@ -18,7 +18,7 @@ from teleport_bench.suite.comparisons import Pair
 from teleport_bench.suite.items import TableSpec, of_metric
 
 CENSORED = Legend("Not reached: some runs ended before the target, so the mean is a lower bound.")
-MARKED = Legend("* marks the baseline with the best tuning score.")
+MARKED = Legend("* marks the form of a method with the best tuning score.")
 BOLD = Legend("The best mean of each comparison is bold.", Audience.PAGE | Audience.PAPER)
 
 
