@@ -82,6 +82,7 @@ STEPS = [
     Step("kernels, checked", KERNELS, OURS, ONE_SMALL, untimed=True),
     Step("kernels", KERNELS, OURS, ONE_SMALL),
     Step("captured rounds", "tests/engine/test_graphs.py", *["captured_rounds"] * 2, kernels=False),
+    Step("repeatable", "tests/execution/test_repeatable_on_cuda.py", untimed=True, kernels=False),
     Step("sizes, checked", SIZES, "changed", SMALL_SIZE, untimed=True),
     Step("sizes", SIZES, "", SMALL_SIZE),
     Step("models", ROUNDS, "test_models", "test_models and lenet-graph", kernels=False),
