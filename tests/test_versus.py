@@ -165,10 +165,14 @@ def tuned(data, graph, n, algorithm, active, form="usual"):
     return trials[trials["spec.lr"] == best]["curves.validation_accuracy_rows"].item()[-1], runs
 
 
+def best_form(*method):
+    """Return the reported runs of the form with the best trial, given the arguments of `tuned`."""
+    forms = [key for key in trained_runs().groups if key[:-1] == method and key[-1] != "budget"]
+    return max((tuned(*key) for key in forms), key=lambda each: each[0])[1]
+
+
 def best_dsgd(data, graph, n):
-    """Return the reported runs of the form of D-SGD that has the best trial."""
-    forms = [key for key in trained_runs().groups if key[:4] == (data, graph, n, "dsgd")]
-    return max((tuned(*key) for key in forms if key[-1] != "budget"), key=lambda each: each[0])[1]
+    return best_form(data, graph, n, "dsgd", n)
 
 
 def final_accuracies(runs):
@@ -218,7 +222,8 @@ def test_the_leads_over_the_best_dsgd_follow_from_the_raw_records(k):
         *((graph, "dsgd", 256) for graph in ("one_peer_ring", "exponential", "base")),
         *((graph, "dsgd", 256, "gossiped momentum") for graph in ("exponential", "base")),
         *((graph, "teleportation", 16) for graph in ("one_peer_ring", "exponential", "base")),
-        *((graph, "teleportation", 256) for graph in ("exponential", "base")),
+        *((graph, "teleportation", 16, "gossiped momentum") for graph in ("exponential", "base")),
+        *((graph, "teleportation", 16, "budget") for graph in ("one_peer_ring", "base")),
         ("complete", "sampled_allreduce", 16),
         ("complete", "allreduce", 256),
     ],
@@ -229,19 +234,50 @@ def test_the_readme_s_table_follows_from_the_raw_records(method):
     gradients, sent = (
         runs[f"curves.{name}"].str[-1].mean() for name in ("gradients", "bytes_total")
     )
-    graph, algorithm, k, *_ = method
-    if algorithm == "teleportation":
-        # The records count two hops: the gossip, and the move of a model and its momentum. In one
+    graph, algorithm, k, *form = method
+    if algorithm == "teleportation" and not form:
+        # These records count two hops: the gossip, and the move of a model and its momentum. In one
         # hop, a message is free if its receiver moves to its sender's node, one of 256.
         messages = k.bit_length() - 1 if graph == "exponential" else 1
         sent *= 1 - messages / 256 / (messages + 2 * 255 / 256)
     cell = f"{accuracy.mean():.1f} ± {accuracy.std(ddof=1):.1f}"
-    assert has_row(README, cell, f"{gradients:,.0f}", f"{sent / 1e9:,.0f}")
+    time = []
+    if graph != "complete":
+        # A round is a gradient and a node's messages, 0.1 s each. A teleport sends two more.
+        messages = k.bit_length() - 1 if graph == "exponential" else 1
+        messages *= 2 if form == ["gossiped momentum"] else 1
+        messages += 2 * (algorithm == "teleportation")
+        time = [f"{runs['spec.rounds'].mean() * 0.1 * (1 + messages):,.0f}"]
+    assert has_row(README, cell, f"{gradients:,.0f}", f"{sent / 1e9:,.0f}", *time)
+
+
+@pytest.mark.parametrize("graph", ["one_peer_ring", "exponential", "base"])
+def test_the_readme_s_leads_after_equal_rounds_are_those_of_the_best_forms(graph):
+    both = best_form("cifar10", graph, 256, "teleportation", 16), best_dsgd("cifar10", graph, 256)
+    assert has_row(README, paired_lead(*map(final_accuracies, both)))
+
+
+@pytest.mark.parametrize("graph", ["one_peer_ring", "base"])
+def test_the_leads_after_equal_time_follow_from_the_raw_records(graph):
+    both = on_cifar10(graph, "teleportation", 16, "budget"), on_cifar10(graph, "dsgd", 256)
+    own, rival = map(final_accuracies, both)
+    assert has_row(README, paired_lead(own, rival))
+    assert_quoted(FINDINGS, f"{abs((own - rival).mean()):.1f} points")
+
+
+def test_the_page_has_the_gain_of_teleportation_from_gossiping_its_momentum():
+    def gain(graph):
+        forms = ("gossiped momentum", "usual")
+        both = (on_cifar10(graph, "teleportation", 16, form) for form in forms)
+        return np.subtract(*map(final_accuracies, both)).mean()
+
+    assert_quoted(PAGE, f"{gain('exponential'):.1f} points", f"{gain('base'):.1f} on Base-2")
 
 
 def test_the_findings_have_the_leads_over_the_best_dsgd_on_256_nodes():
     def lead(graph, active):
-        both = on_cifar10(graph, "teleportation", active), best_dsgd("cifar10", graph, 256)
+        where = "cifar10", graph, 256
+        both = best_form(*where, "teleportation", active), best_dsgd(*where)
         return np.subtract(*map(final_accuracies, both)).mean()
 
     ring, base, exponential = (lead(each, 16) for each in ("one_peer_ring", "base", "exponential"))
