@@ -151,7 +151,7 @@ def copy_models(source: Path, target: Path, skipped: Collection[str] = ()) -> No
 
 def _module_of(record: Record) -> nn.Module | None:
     """Return the module that a run has trained; None if its model is not a module."""
-    problem = problem_of(RunSpec.model_validate(record.spec))
+    problem = problem_of(record._models.spec or RunSpec.model_validate(record.spec))
     network = problem.network if isinstance(problem, Learning) else None
     return network.module if isinstance(network, ModuleRows) else None
 

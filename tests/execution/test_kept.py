@@ -1,5 +1,7 @@
 """Kept models: one copy of the frozen parameters, in memory and on disk, with every executor."""
 
+import gc
+import pickle
 from pathlib import Path
 
 import pytest
@@ -7,6 +9,7 @@ import torch
 from torch import nn
 
 import teleport_bench as tb
+from teleport_bench.core.registry import clear_component_caches
 
 INPUTS = torch.randn(60, 4, generator=torch.Generator().manual_seed(0))
 DATA = INPUTS, (INPUTS[:, 0] > 0).long()
@@ -26,8 +29,12 @@ def on_frozen_base():
 
 
 @pytest.fixture(scope="module")
-def records():
-    problem = tb.from_module(on_frozen_base, DATA, DATA, batch_size=8, metrics="loss")
+def problem():
+    return tb.from_module(on_frozen_base, DATA, DATA, batch_size=8, metrics="loss")
+
+
+@pytest.fixture(scope="module")
+def records(problem):
     settings = {"algorithm": "dsgd", "nodes": 4, "problem": problem, "rounds": 3}
     return tb.run_fleet([tb.RunSpec(lr=lr, **settings) for lr in (0.3, 0.1)], "cpu", keep="rows")
 
@@ -55,9 +62,25 @@ def test_each_file_loads_strictly_by_itself(records, tmp_path):
         assert loss_of(torch.load(path)) == loss_of(tb.load_state_dict(path)) == loss_of(state)
 
 
+def test_models_can_be_saved_after_their_problem_has_gone_out_of_scope(tmp_path):
+    def train():
+        inputs = torch.zeros(10_000, 4)
+        data = inputs, torch.arange(len(inputs)) % 2
+        problem = tb.from_module(on_frozen_base, data, data)
+        spec = tb.RunSpec(algorithm="dsgd", nodes=2, problem=problem, lr=0.1, rounds=1)
+        return tb.run(spec, "cpu", keep="mean"), inputs.nbytes
+
+    record, data_bytes = train()
+    clear_component_caches()  # as after any edit, or after runs on other problems
+    gc.collect()
+    (path,) = tb.save_models(record, tmp_path)
+    torch.testing.assert_close(torch.load(path), record.state_dict())
+    assert len(pickle.dumps(record)) < data_bytes
+
+
 @pytest.mark.parametrize("share", [False, True])
-def test_a_suite_only_shares_frozen_parameters_on_request(share, records, tmp_path):
-    run = {key: records[0].spec[key] for key in ("nodes", "rounds", "lr", "problem")}
+def test_a_suite_only_shares_frozen_parameters_on_request(share, problem, tmp_path):
+    run = {"nodes": 4, "rounds": 3, "lr": 0.3, "problem": problem}
     source = {"title": "Kept", "run": run, "method": [{"algorithm": "dsgd"}]}
     suite = tb.Suite.from_source("kept", source)
     results = tb.run_suite(suite, tmp_path, device="cpu", keep="mean", share_frozen=share)
