@@ -125,6 +125,7 @@ def test_shards_and_processes_reach_the_same_ranking(bench):
     codes = (bench(*command, "--shard", f"{i}/2").code for _ in range(20) for i in (1, 2))
     assert next(codes) == 3
     assert 0 in codes
+    assert bench(*command, "--shard", "2/2").code == 0  # also once the ranking is finished
     whole, sharded = (Path(out, "tables/places.md").read_text() for out in ("whole", "ranking"))
     assert whole == sharded
 
