@@ -41,8 +41,13 @@ def published_in_place_of(name: str, scale: Scale, out: Path) -> Path | None:
 def published_to_borrow(suite: Suite, folder: Path) -> Path | None:
     """Return the folder of the published results if a suite's `runs_from` leads to these."""
     name = suite.spec.runs_from
-    scale: Scale = "small" if suite.scale_note else "full"
-    return published_in_place_of(name, scale, output_folder(suite, folder)) if name else None
+    if not name:
+        return None
+    return published_in_place_of(name, _scale_of(suite), output_folder(suite, folder))
+
+
+def _scale_of(suite: Suite) -> Scale:
+    return "small" if suite.scale_note else "full"
 
 
 def records_to_borrow(suite: Suite, folder: Path) -> Records:
@@ -53,8 +58,8 @@ def records_to_borrow(suite: Suite, folder: Path) -> Records:
 def store_to_borrow(suite: Suite, folder: Path) -> Store:
     """Return the store that has the records of `records_to_borrow`."""
     assert suite.spec.runs_from
-    scale: Scale = "small" if suite.scale_note else "full"
-    return Store(folder_to_borrow(suite.spec.runs_from, scale, output_folder(suite, folder)))
+    out = output_folder(suite, folder)
+    return Store(folder_to_borrow(suite.spec.runs_from, _scale_of(suite), out))
 
 
 def folder_to_borrow(name: str, scale: Scale, out: Path) -> Path:

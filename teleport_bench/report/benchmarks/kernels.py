@@ -68,12 +68,12 @@ def build(data: pd.DataFrame, machine: Mapping[str, Any]) -> tuple[list[Table], 
     shapes = [f"{k:,} x {p:,}" for k, p in zip(data["rows"], data["params"], strict=True)]
     data = data.assign(shape=shapes, variant=data.get("variant", ""))
     # In files of earlier releases, other code was not given the memory of its output.
-    is_fair = data.get("times_ours", pd.Series(index=data.index)).notna()
+    is_fair = _has_value(data, "times_ours")
     is_kept = (data["who"] == OURS) | is_fair
     data = _with_best_rivals(data[is_kept])
     setting = _describe_setting(data, machine)
-    on_chip = data[data.get("scratch_seconds", pd.Series(index=data.index)).notna()]
-    is_chosen = data.get("chosen", pd.Series(index=data.index)).notna()
+    on_chip = data[_has_value(data, "scratch_seconds")]
+    is_chosen = _has_value(data, "chosen")
     chosen, data = data[is_chosen], data[~is_chosen]
     by_nodes = _rounds_by_nodes(data)
     ring = (data["op"] == "gossip_mix") & (data["graph"] == "ring") & (data["dtype"] == "float32")
@@ -83,10 +83,10 @@ def build(data: pd.DataFrame, machine: Mapping[str, Any]) -> tuple[list[Table], 
     data = data[~swept]
     ours = data[data["who"] == OURS]
     tables = [_times_copy(ours, setting)] if len(ours) else []
-    if len(stepping := _with_step(ours)):
+    if len(stepping := ours[_has_value(ours, "times_step")]):
         tables.append(_times_step(stepping, setting))
-    if "times_copy_in_cache" in ours and ours["times_copy_in_cache"].notna().any():
-        tables.append(_in_cache(ours[ours["times_copy_in_cache"].notna()], setting))
+    if len(cached := ours[_has_value(ours, "times_copy_in_cache")]):
+        tables.append(_in_cache(cached, setting))
     if len(ours) < len(data):
         tables.append(_race(data[data["who"] != OURS], setting))
     if len(chosen):
@@ -105,6 +105,11 @@ def build(data: pd.DataFrame, machine: Mapping[str, Any]) -> tuple[list[Table], 
     if len(single):
         figures.append(_roofline(single, title))
     return tables, figures
+
+
+def _has_value(data: pd.DataFrame, column: str) -> pd.Series[bool]:
+    """Tell which cases have a value in a column, which the samples of some runs lack altogether."""
+    return data.get(column, pd.Series(index=data.index)).notna()
 
 
 def _describe_setting(data: pd.DataFrame, machine: Mapping[str, Any]) -> str:
@@ -132,7 +137,7 @@ def _rival_label(data: pd.DataFrame) -> str:
 
 def _chosen(data: pd.DataFrame, setting: str) -> Table:
     """Tabulate the cases that a user has chosen, one in each row."""
-    has_step = len(_with_step(data)) > 0
+    has_step = bool(_has_value(data, "times_step").any())
     rows = []
     for _, race in data.groupby([*KINDS, "shape"], sort=False):
         by: Any = race.set_index("who").to_dict("index")
@@ -233,11 +238,6 @@ def _times_copy(ours: pd.DataFrame, setting: str) -> Table:
         notes.append(f"On the host a call takes {each}, which a CUDA graph saves.")
     caption = "Time of each op, divided by the time of a copy of the same rows"
     return Table.of("times-a-copy", caption, _by_shape(ours, [*KINDS, "bound"], cells), notes=notes)
-
-
-def _with_step(data: pd.DataFrame) -> pd.DataFrame:
-    """Select the cases that were also timed against the SGD step alone."""
-    return data[data.get("times_step", pd.Series(index=data.index)).notna()]
 
 
 def _times_step(ours: pd.DataFrame, setting: str) -> Table:
