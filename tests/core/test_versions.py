@@ -325,8 +325,10 @@ def test_modules_that_compilers_build_are_not_code_of_the_user(name, file, count
 
 
 def test_a_run_only_examines_the_components_that_are_still_registered(monkeypatch):
-    def define(name):  # as a notebook's cell does each time that it runs
-        tb.SCHEDULES.register(name)(lambda rounds: lambda t: 1 - t / rounds)
+    def define(name):  # among globals of its own, which keep it alive, as those of a plugin do
+        namespace = {"__name__": "__main__"}
+        exec("def falling(rounds): return lambda t: 1 - t / rounds", namespace)
+        tb.SCHEDULES.register(name)(namespace["falling"])
 
     def count_examined():
         examined = []
