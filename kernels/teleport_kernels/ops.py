@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from teleport_kernels import backends, plans, torch_ops
-from teleport_kernels.backends.reference import NO_STEP, Step
+from teleport_kernels.backends.reference import NO_STEP, Step, in_groups
 from teleport_kernels.checks import as_rows, check_rows, check_shapes, for_each_row, is_stacked
 from teleport_kernels.mixing import Mixing
 from teleport_kernels.tensors import (
@@ -285,22 +285,23 @@ def consensus(
         return mean.view((*mean.shape[:-1], *x.shape[1:])), distance
     check_rows("x", x)
     _check_backend(backend)
-    if groups is None:
-        if not x.shape[0]:
-            raise ValueError("the mean of no rows is undefined, got x of shape (0, P)")
-        starts = torch.arange(0, x.shape[0] + 1, x.shape[0], device=x.device)  # 0 and the end
-    else:
-        starts = _find_group_starts(x, groups)
-    if torch_ops.needed(x):
-        torch_ops.check_no_derivative("consensus", torch_ops.INSTEAD, x)
-        mean, distance = torch_ops.dispatched(torch_ops.consensus, x, starts, backend)
-    else:
-        mean, distance = backends.consensus(x, starts, backend)
-    return (mean, distance) if groups is not None else (mean[0], distance[0])
+    if groups is None and not x.shape[0]:
+        raise ValueError("the mean of no rows is undefined, got x of shape (0, P)")
+    starts = None if groups is None else _find_group_starts(x, groups)
+    if not torch_ops.needed(x):
+        return backends.consensus(x, starts, backend)
+    torch_ops.check_no_derivative("consensus", torch_ops.INSTEAD, x)
+    return in_groups(
+        lambda *given: torch_ops.dispatched(torch_ops.consensus, *given, backend), x, starts
+    )
 
 
 def _mix_differences(x: Tensor, mixing: Mixing, out: Tensor | None, backend: str | None) -> Tensor:
     """Compute `gossip_mix` with differences=True."""
+    call = x, out, None, None, None, None, None
+    mixed = plans.repeat(mixing, call, validate=True, differences=True) if backend is None else None
+    if mixed is not None:
+        return mixed
     if torch_ops.are_constants(x, out):
         return torch_ops.untransformed(_mix_differences, x, mixing, out, backend)
     if is_stacked(x):
@@ -309,7 +310,10 @@ def _mix_differences(x: Tensor, mixing: Mixing, out: Tensor | None, backend: str
     check_shapes(x, mixing, None, None, out)
     _check_backend(backend)
     if not torch_ops.needed(x, out):
-        return backends.differences(x, mixing, out, backend)
+        mixed = backends.differences(x, mixing, out, backend)
+        if backend is None:
+            plans.remember(mixing, call, mixed, validate=True, differences=True)
+        return mixed
     if out is not None:
         _check_untracked(x, out)
     result = torch_ops.dispatched(torch_ops.tracked_differences, x, mixing.tensors(), backend)

@@ -63,6 +63,7 @@ def repeat(
     weight_decay: float = 0.0,
     *,
     validate: bool,
+    differences: bool = False,
 ) -> Tensor | None:
     """Mix by the plan of an earlier call.
 
@@ -73,6 +74,7 @@ def repeat(
         nesterov: Whether to use Nesterov's momentum.
         weight_decay: The factor with which x is added to the gradient.
         validate: Whether the values of `source` and `target` must be checked.
+        differences: Whether the call sums differences, as in `gossip_mix`.
 
     Returns:
         The result. None, with nothing written, if there is no plan or the call may be invalid.
@@ -80,7 +82,7 @@ def repeat(
     if traced() or is_requested() or type(mixing) is not Mixing or type(nesterov) is not bool:
         return None
     try:
-        for plan in mixing.plans[_key(call, nesterov, validate)]:
+        for plan in mixing.plans[_key(call, nesterov, validate, differences)]:
             if addresses := _checked_addresses(plan, call):
                 break
         else:
@@ -108,7 +110,13 @@ def repeat(
 
 
 def remember(
-    mixing: Mixing, call: Call, mixed: Tensor, step: Step | None = None, *, validate: bool
+    mixing: Mixing,
+    call: Call,
+    mixed: Tensor,
+    step: Step | None = None,
+    *,
+    validate: bool,
+    differences: bool = False,
 ) -> None:
     """Make a plan of a call that has succeeded, unless its arguments had to be converted.
 
@@ -118,6 +126,7 @@ def remember(
         mixed: The result of the call, as flat rows.
         step: The SGD step that was taken, if any.
         validate: Whether the values of `source` and `target` were checked.
+        differences: Whether the call has summed differences.
     """
     if not CAN_PLAN or (step is not None and isinstance(step.beta, Tensor)):
         return
@@ -130,7 +139,7 @@ def remember(
         return
     if not all(index is None or index.is_contiguous() for index in (source, target)):
         return
-    repeater = backends.repeater(x.device)
+    repeater = backends.repeater(x.device, "differences_repeater" if differences else "repeater")
     rows = as_rows(x)["x"] if is_stacked(x) else x
     run = repeater and repeater(rows, mixing, mixed, step, source, target)
     if run is None:
@@ -157,16 +166,16 @@ def remember(
         is_in_place,
         run,
     )
-    key = _key(call, step is not None and step.nesterov, validate)
+    key = _key(call, step is not None and step.nesterov, validate, differences)
     mixing.plans[key] = [plan, *mixing.plans.get(key, ())][:MOST_PLANS]
 
 
-def _key(call: Call, nesterov: bool, validate: bool) -> tuple[Any, ...]:
+def _key(call: Call, nesterov: bool, validate: bool, differences: bool) -> tuple[Any, ...]:
     """Return what tells a matrix's plans apart. It is cheaper than the whole form."""
     x, out, grad, momentum, lr, source, target = call
     kinds = type(x), type(out), type(grad), type(momentum), type(lr), type(source), type(target)
     modes = get_num_threads(), is_grad_enabled(), is_inference_mode_enabled()
-    return x.shape, out is x, target is source, kinds, nesterov, validate, modes
+    return x.shape, out is x, target is source, kinds, nesterov, validate, differences, modes
 
 
 def _guard(*tensors: Tensor) -> Callable[..., bool]:

@@ -79,6 +79,23 @@ def test_a_repeated_call_has_the_bits_of_the_reference(form, dtype, monkeypatch)
         assert written is None or written._version
 
 
+@pytest.mark.parametrize("into", ["x", "out", None])
+def test_differences_and_sums_each_repeat_their_own_plan(into, monkeypatch):
+    mixing = tk.Mixing.from_dense(W)
+
+    def mixed(seed, **how):
+        rows = {
+            name: tensor[:3] for name, tensor in arguments(seed).items() if name in ("x", "out")
+        }
+        return tk.gossip_mix(rows["x"], mixing, rows.get(into), **how).tolist()
+
+    expected = [mixed(1, differences=each, backend="reference") for each in (False, True)]
+    mixed(0), mixed(0, differences=True)
+    monkeypatch.delattr(backends, "mix")  # the checked calls would fail
+    monkeypatch.delattr(backends, "differences")
+    assert [mixed(1), mixed(1, differences=True)] == expected
+
+
 def inference(tensor):
     with torch.inference_mode():
         return tensor.clone()

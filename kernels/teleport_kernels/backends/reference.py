@@ -171,6 +171,16 @@ def consensus(x: Tensor, starts: Tensor) -> tuple[Tensor, Tensor]:
     return mean.to(dtype), sum_columns(squares.to(dtype))
 
 
+def in_groups(
+    of_groups: Callable[[Tensor, Tensor], tuple[Tensor, Tensor]], x: Tensor, starts: Tensor | None
+) -> tuple[Tensor, Tensor]:
+    """Call a `consensus`. Without `starts` all rows are one group, and results are (P,) and ()."""
+    if starts is not None:
+        return of_groups(x, starts)
+    mean, distance = of_groups(x, torch.arange(0, x.shape[0] + 1, x.shape[0], device=x.device))
+    return mean[0], distance[0]
+
+
 def sum_columns(x: Tensor) -> Tensor:
     """Sum (g, P) over its columns in a fixed order: BLOCK columns at a time, then these sums."""
     if not x.shape[1]:

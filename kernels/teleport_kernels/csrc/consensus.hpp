@@ -40,14 +40,16 @@ template <class T, class A> class ColumnSums {
     TK_INLINE static void add(double* sums, const double* mean, const T* rows, int64_t stride,
                               int64_t c, int64_t count) {
         Doubles s[PARTS], m[PARTS], v[PARTS];
-        std::memcpy(s, sums + c, sizeof s);
-        if (distances) std::memcpy(m, mean + c, sizeof m);
+        // GCC would copy a whole array in halves of registers, on which the next load then waits.
+        constexpr int64_t D = Wide<double>::size;
+        TK_EACH(p, PARTS) s[p] = load<double>(sums + c + p * D, D);
+        if (distances) TK_EACH(p, PARTS) m[p] = load<double>(mean + c + p * D, D);
         TK_EACH(r, R) {
             load_doubles(v, rows + r * stride + c, count);
             if (distances) TK_EACH(p, PARTS) v[p] = (v[p] - m[p]) * (v[p] - m[p]);
             TK_EACH(p, PARTS) s[p] = s[p] + v[p];
         }
-        std::memcpy(sums + c, s, sizeof s);
+        TK_EACH(p, PARTS) store(sums + c + p * D, s[p], D);
     }
 
   public:
