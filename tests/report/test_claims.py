@@ -772,6 +772,16 @@ def test_the_claims_of_several_suites_are_counted(claim, tmp_path):
         summary([tmp_path / "a"])
 
 
+def test_the_claims_of_a_paper_are_counted_apart_from_our_own(claim, tmp_path):
+    suites = {"a": claim(gap(0.5), source="paper", section="Sec. 5"), "b": claim(gap(2.0))}
+    for name, suite in suites.items():
+        write(tmp_path / name, Report.EXPORT, build(*suite)[1])
+    _, papers, own, all_own = summary([tmp_path / "a", tmp_path / "b"]).rows
+    assert papers == ["all of the papers", 0, 0, 0, 0, 1]
+    assert all_own == ["all of our own", 1, 0, 0, 0, 0]
+    assert own[0].endswith(", our own")
+
+
 def searched(source):
     del source["run"]["lr"]
     source["grid"]["nodes"] = [4]

@@ -389,24 +389,26 @@ def summary(folders: Sequence[Path]) -> Table:
         folders: The results folder of each suite. Folders without claims.json are skipped.
 
     Returns:
-        A table with a row for each suite and one for the total. Its notes name the claims that do
-        not hold.
+        A table with a row for each suite that has claims, and one for their total. If some are a
+        paper's, the others are counted apart. Its notes name the claims that do not hold.
 
     Raises:
         UserError: If a claims.json is damaged.
     """
-    rows: list[list[Cell]] = []
     notes: list[str] = []
-    total: Counter[str] = Counter()
+    papers: list[tuple[str, Counter[str]]] = []
+    own: list[tuple[str, Counter[str]]] = []
     for folder in folders:
         path = folder / CLAIMS_FILE
         try:
             content = json.loads(path.read_text("utf-8"))
             check_plain(content, SourceMap(str(path), ""))
             name = str(content["suite"])
-            counts: Counter[str] = Counter()
+            papers.append((name, Counter()))
+            own.append((name, Counter()))
             for claim in content["claims"]:
                 verdict = stored_verdict(claim)
+                _, counts = (papers if claim["source"] == "paper" else own)[-1]
                 counts[counted_as(verdict)] += 1
                 if claim["reason"]:
                     notes.append(f"{name}, {claim['name']}: {verdict}: {claim['reason']}.")
@@ -414,11 +416,18 @@ def summary(folders: Sequence[Path]) -> Table:
             continue
         except (OSError, ValueError, LookupError, TypeError, RecursionError) as error:
             raise UserError(f"{path} cannot be read ({error}): report the suite again") from None
-        total.update(counts)
-        rows.append([name, *(counts[state] for state in COUNTED)])
-    rows.append(["all", *(total[state] for state in COUNTED)])
+    rows = _counted_rows(own, "all")
+    if of_papers := _counted_rows(papers, "all of the papers"):
+        apart = [(f"{name}, our own", counts) for name, counts in own]
+        rows = of_papers + _counted_rows(apart, "all of our own")
     columns = ["suite", *COUNTED.values()]
     return Table("summary", "Claims of all suites", columns, columns, rows, notes)
+
+
+def _counted_rows(suites: Sequence[tuple[str, Counter[str]]], total: str) -> list[list[Cell]]:
+    """Return the number of each verdict for each suite, and then in a row of that name for all."""
+    suites = [*suites, (total, sum((counts for _, counts in suites), Counter[str]()))]
+    return [[name, *(counts[state] for state in COUNTED)] for name, counts in suites if counts]
 
 
 def _with_enough_decimals(metric: Metric, case: Case) -> Metric:
