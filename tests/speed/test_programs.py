@@ -24,6 +24,7 @@ PROGRAMS = {
     "peers/jax_peer.py": (["without noise"], "without noise"),
     "studies/aids.py": (["quadratic", PLUGIN, "--methods=decayed"], "beats all"),
     "studies/asynchronous.py": (["--repetitions=1"], "swift"),
+    "studies/backends.py": (["--models=fastText", "--turns=1"], "fastText"),
     "studies/cpu_paths.py": (["--sizes=small", "--turns=1"], "over the fastest"),
     "studies/devices.py": (["--gradients=64"], "on_fast_phones"),
     "studies/estimates.py": (["mlp, digits"], "mlp, digits"),
