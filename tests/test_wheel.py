@@ -12,7 +12,7 @@ import pytest
 from hatchling.builders.sdist import SdistBuilder
 
 from teleport_bench.record.store import RECORDS_FILE, SUITE_FILE
-from teleport_bench.report.menu_costs import MENU_FILE
+from teleport_bench.report.stored_costs import COSTS_FILE
 from teleport_bench.suite.published import SHIPPED
 from teleport_kernels.backends import cpu
 
@@ -79,7 +79,9 @@ def test_the_wheel_and_the_sdist_have_the_published_records(wheel: Path) -> None
     expected = {f"{name}/{file}" for name in SHIPPED for file in (SUITE_FILE, RECORDS_FILE)}
     # one table has no runs, and the other has those of paper/fig2
     expected -= {f"paper/table{number}/{RECORDS_FILE}" for number in (1, 2)}
-    expected |= {f"{n}/{MENU_FILE}" for n in SHIPPED if (ROOT / "results" / n / MENU_FILE).exists()}
+    expected |= {
+        f"{n}/{COSTS_FILE}" for n in SHIPPED if (ROOT / "results" / n / COSTS_FILE).exists()
+    }
     assert set(package(wheel, "teleport_bench/published/")) == expected
     in_sdist = SdistBuilder(str(ROOT)).recurse_included_files()
     assert {f"results/{name}" for name in expected} <= {

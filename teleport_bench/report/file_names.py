@@ -5,7 +5,7 @@ from pathlib import Path
 
 from teleport_bench.record.store import ACCEPTED_FILE, CHANGED_DATA_FILE, RECORDS_FILE, SUITE_FILE
 from teleport_bench.report.csv_files import RUNS_FILE
-from teleport_bench.report.menu_costs import MENU_FILE
+from teleport_bench.report.stored_costs import COSTS_FILE
 from teleport_bench.suite.checks import added_files
 from teleport_bench.suite.suite import Suite
 
@@ -23,7 +23,7 @@ FORMS = {"tables": (".md", ".csv", ".tex"), "figures": (".svg", ".png", ".pdf", 
 """The subfolders of a report, each with the endings of its files."""
 
 OF_EVERY_SUITE = (
-    *(SUITE_FILE, RECORDS_FILE, CHANGED_DATA_FILE, ACCEPTED_FILE, MENU_FILE, PAGE, RUNS_FILE),
+    *(SUITE_FILE, RECORDS_FILE, CHANGED_DATA_FILE, ACCEPTED_FILE, COSTS_FILE, PAGE, RUNS_FILE),
     *(f"slurm/{job}.sh" for job in ("tuning", "reported", "report")),
 )
 OF_EVERY_BENCHMARK = ("benchmark.json", "benchmark.csv", PAGE, FAILURES)

@@ -1,5 +1,7 @@
 """Equal budgets are planned once, and equal events are simulated once."""
 
+import re
+
 import pytest
 
 import teleport_bench as tb
@@ -8,6 +10,7 @@ from teleport_bench.core.registry import clear_component_caches
 from teleport_bench.costs.budgets import Spending
 from teleport_bench.costs.events import Events
 from teleport_bench.report import folders
+from teleport_bench.suite import catalog, published, sources
 
 NETWORK = {"compute": 0.1, "upload": "2 kB/s", "latency": 0.01}
 RUN = {"nodes": 4, "problem": {"name": "quadratic", "dim": 25}, "lr": 0.05, "rounds": 1}
@@ -149,3 +152,19 @@ def test_a_restart_takes_the_stored_rounds_unless_the_code_has_changed(monkeypat
     monkeypatch.setattr(folders, "code", lambda: {"sources": "later"})
     assert main(command) == 0
     assert calls
+
+
+def test_only_a_dry_run_takes_the_rounds_of_the_published_runs(monkeypatch, tmp_path, capsys):
+    path, root = tmp_path / "timed.toml", tmp_path / "published"
+    path.write_text(SUITE)
+    suites = catalog.built_in() | {"versus/trained": path}
+    monkeypatch.setattr(sources, "built_in", lambda: suites)
+    monkeypatch.setattr(published, "published_folder", lambda: root)
+    assert main(["run", "versus/trained", "--out", str(root)]) == 0
+    (rounds,) = tb.load_results(root / "versus/trained").runs["rounds"]
+    capsys.readouterr()
+    calls = count_calls(monkeypatch, Spending, "rounds_for")
+    command = ["run", "versus/trained", "--out", str(tmp_path / "out")]
+    assert (main([*command, "--dry-run"]), calls) == (0, [])
+    assert re.search(rf"D-SGD +1 +{rounds:.0f}\n", capsys.readouterr().out.replace(" 0 ", ""))
+    assert (main(command), len(calls)) == (0, 1)

@@ -13,6 +13,7 @@ from teleport_bench.report import overview
 from teleport_bench.report.build import build_from
 from teleport_bench.report.folders import check, open_report
 from teleport_bench.report.results import Results
+from teleport_bench.report.stored_costs import StoredCosts
 from teleport_bench.suite.suite import Suite
 
 RESULTS = Path(__file__).parents[2] / "results"
@@ -72,10 +73,14 @@ def test_tables_figures_and_page_follow_from_the_records(committed: Opened) -> N
         f"{name}=={version(name)}" not in pinned for name in ("matplotlib", "seaborn", "pandas")
     ):
         pytest.skip("plotting libraries of other versions than the pinned ones draw other bytes")
-    results = Results.of(suite, records)
-    _, files = build_from(results)
+    stored, used = StoredCosts.of(records), StoredCosts()
+    # An eighth of the costs is computed again. All of them would take many minutes.
+    used._stored = {key: curves for key, curves in stored._stored.items() if key[0] not in "01"}
+    _, files = build_from(Results.of(suite, records, used))
+    assert check(RESULTS / suite.name, files) == []
+    assert not stored.contradicts(used)
     # With stale costs, each reader of the published records would wait for their simulation.
-    assert check(RESULTS / suite.name, files | results.menu_costs.files()) == []
+    assert not used.files() or stored._stored.keys() == used._used.keys()
 
 
 def test_the_index_names_every_suite_and_links_the_pages_that_were_made() -> None:
