@@ -22,6 +22,7 @@ PAPER, SPEED = "results/paper/README.md", "docs/results/speed.md"
 
 MACHINE = "intel-r-xeon-r-processor-2-00ghz-1-thread"  # of the rounds in docs/results/speed.md
 OF_KERNELS = "amd-epyc-1-thread", "amd-epyc-2-threads"
+OF_HARD_SHAPES = "amd-epyc-avx2-1-thread", "amd-epyc-avx2-2-threads"
 
 
 def blocks(language: str, page: str = README) -> list[str]:
@@ -138,19 +139,18 @@ def test_the_speed_of_the_kernels_is_the_measured_one() -> None:
     assert_quoted(SPEED, f"{gossip['times_copy'].item():.1f} times")
 
 
-def test_the_sample_of_the_kernels_has_the_ratios_of_the_page_on_speed() -> None:
-    cases = pd.read_csv(ROOT / f"results/kernels/{OF_KERNELS[0]}/benchmark.csv")
-    cases = cases.query("rows == 64 and params == 25_450 and dtype == 'float32' and who == 'torch'")
-    cases = cases[cases["variant"].isna() | (cases["variant"] == "teleport")]
-    cases = cases.query("graph in ('ring', '-')")
-    (sample,) = (block for block in blocks("text") if "torch / ours" in block)
-    shown = [line.split()[-1].removeprefix("~") for line in sample.splitlines()[2:]]
-    assert sorted(shown) == sorted(cases["times_ours"].map("{:.2f}".format))
+def test_the_sample_of_the_kernels_is_the_measured_one() -> None:
+    cases = _table(f"results/kernels/{OF_HARD_SHAPES[0]}/tables/times.md")
+    cases = cases[cases.pop("shape") == "64 x 25,450"]
+    (sample,) = (block for block in blocks("text") if "torch /" in block)
+    shown = [line.replace("~", "").split() for line in sample.splitlines()[3:]]
+    assert shown == [" ".join(row).split() for row in cases.to_numpy()]
 
 
 def test_the_gains_of_the_optimisers_are_the_measured_ones() -> None:
     columns = ["Nodes.backward", "Nodes", "GossipSGD", "flat", "vmap"]
-    for machine, page in zip(OF_KERNELS, ("kernels/README.md", SPEED), strict=True):
+    results = "results/kernels/README.md"
+    for machine, page in zip(OF_KERNELS, ("kernels/README.md", results), strict=True):
         path = ROOT / f"results/kernels/{machine}/optimiser/benchmark.json"
         cases = pd.DataFrame(e["extra_info"] for e in json.loads(path.read_bytes())["benchmarks"])
         gains = cases.pivot_table("speedup", ["model", "nodes", "params"], "who")[columns]
@@ -159,7 +159,7 @@ def test_the_gains_of_the_optimisers_are_the_measured_ones() -> None:
         if machine == OF_KERNELS[0]:
             for (_, nodes, params), row in gains.iterrows():
                 cells = " | ".join(_two_digits(str(gain)) for gain in row)
-                assert f"| {nodes} | {params:,} | {cells} |" in (ROOT / SPEED).read_text("utf-8")
+                assert f"| {nodes} | {params:,} | {cells} |" in (ROOT / results).read_text("utf-8")
 
 
 def test_the_largest_factors_compare_methods_on_the_same_graph() -> None:
@@ -218,17 +218,16 @@ def test_the_speed_of_each_kind_of_module_is_the_measured_one() -> None:
     assert_quoted(SPEED, len(factors), f"{factors.min():.1f} to {factors.max():.1f}")
 
 
-def test_the_page_on_speed_sums_up_the_tables_of_the_kernels() -> None:
-    one, two = (_table(f"results/kernels/{machine}/tables/rivals.md") for machine in OF_KERNELS)
-    shapes = one.columns[3:]
-    assert len(shapes) == 5
-    for shape in shapes:
-        cells = [shape.replace("x", "×")]
-        for table in (one, two):
-            gains = pd.to_numeric(table[shape]).dropna()
-            median, low, high = (_two_digits(str(v)) for v in gains.agg(["median", "min", "max"]))
-            cells += [f"{median} ({low} to {high})", f"{(gains < 1).sum()} of {len(gains)}"]
-        assert cells in _rows(SPEED)
+def test_the_page_on_speed_has_every_hard_shape_on_which_torch_wins() -> None:
+    cases = pd.concat(_table(f"results/kernels/{each}/tables/times.md") for each in OF_HARD_SHAPES)
+    gains = pd.to_numeric(cases["torch / ours"]).groupby([cases["shape"], cases["op"]])
+    losses = [
+        [shape.replace("x", "×"), op, f"{each.min():.2f} to {each.max():.2f}"]
+        for (shape, op), each in gains
+        if each.min() < 1
+    ]
+    shown = [row[:3] for row in _rows(SPEED) if row[1] in set(cases["op"])]
+    assert sorted(shown) == sorted(losses)
 
 
 def test_the_page_on_speed_lists_every_module_that_is_slower_than_torch() -> None:
