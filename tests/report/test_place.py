@@ -211,3 +211,8 @@ def test_a_paper_gets_the_runs_of_the_suite_file_as_it_is_now(bench, monkeypatch
     assert bench("report", "out/s", "--to", "stored").code == 0
     assert chosen("stored/s") == 0.01
     assert bench("report", "out/s/tune.metric=consensus", "--check").code == 0
+
+
+def test_a_report_only_quotes_the_first_of_many_overrides(tiny):
+    suite = tb.Suite.load(str(tiny), [f"rounds={rounds}" for rounds in range(1, 10)])
+    assert "rounds=5 rounds=6 and 3 more in suite.json, which" in suite.note
