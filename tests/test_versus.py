@@ -150,7 +150,8 @@ def trained_runs():
     form = form.mask(runs["spec.algorithm.gossip_momentum"].notna(), "gossiped momentum")
     is_whole = runs["spec.rounds"] == runs["spec.problem.data.name"].map(ROUNDS)
     keys = ["problem.data.name", "topology.name", "nodes", "algorithm.name", "active"]
-    return runs.groupby([*(f"spec.{key}" for key in keys), form.mask(~is_whole, "budget")])
+    form = form.mask(~is_whole, form.radd("budget, ").replace("budget, usual", "budget"))
+    return runs.groupby([*(f"spec.{key}" for key in keys), form])
 
 
 def tuned(data, graph, n, algorithm, active, form="usual"):
@@ -167,7 +168,7 @@ def tuned(data, graph, n, algorithm, active, form="usual"):
 
 def best_form(*method):
     """Return the reported runs of the form with the best trial, given the arguments of `tuned`."""
-    forms = [key for key in trained_runs().groups if key[:-1] == method and key[-1] != "budget"]
+    forms = [key for key in trained_runs().groups if key[:-1] == method and "budget" not in key[-1]]
     return max((tuned(*key) for key in forms), key=lambda each: each[0])[1]
 
 
@@ -263,6 +264,31 @@ def test_the_leads_after_equal_time_follow_from_the_raw_records(graph):
     own, rival = map(final_accuracies, both)
     assert has_row(README, paired_lead(own, rival))
     assert_quoted(FINDINGS, f"{abs((own - rival).mean()):.1f} points")
+
+
+@pytest.mark.parametrize("graph", ["one_peer_ring", "exponential", "base"])
+def test_the_table_after_1000_seconds_follows_from_the_raw_records(graph):
+    forms = ["budget", "budget, gossiped momentum"]
+    own = [tuned("cifar10", graph, 256, "teleportation", 16, form) for form in forms]
+    of_dsgd = forms if graph == "exponential" else ["usual"]
+    rivals = [tuned("cifar10", graph, 256, "dsgd", 256, form) for form in of_dsgd]
+    for k, results in ((16, own), (256, rivals)):
+        for vectors, (_, runs) in enumerate(results, 1):
+            messages = vectors * (k.bit_length() - 1 if graph == "exponential" else 1) + 2 * (
+                k == 16
+            )
+            (rounds,) = set(runs["spec.rounds"])
+            assert rounds == 10_000 // (1 + messages)  # a gradient and a message take 0.1 s each
+            accuracy = final_accuracies(runs)
+            assert has_row(
+                PAGE, f"{accuracy.mean():.1f} ± {accuracy.std(ddof=1):.1f}", f"{rounds:,}"
+            )
+    best = [final_accuracies(max(each, key=lambda one: one[0])[1]) for each in (own, rivals)]
+    assert has_row(PAGE, "difference", paired_lead(*best))
+    sampled = final_accuracies(on_cifar10("complete", "sampled_allreduce", 16, "budget"))
+    assert sampled.mean() > best[0].mean()
+    if graph == "exponential":
+        assert_quoted(FINDINGS, f"{-np.subtract(*best).mean():.1f} points")
 
 
 def test_the_page_has_the_gain_of_teleportation_from_gossiping_its_momentum():
