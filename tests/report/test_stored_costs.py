@@ -130,3 +130,12 @@ def test_an_edit_of_the_networks_graph_changes_the_time(timed_table, tmp_path):
     edited = timed_table("report", "complete")
     (tmp_path / "results/timed" / COSTS_FILE).unlink()
     assert edited == timed_table("report", "complete") != first
+
+
+def test_costs_of_an_edited_method_are_not_kept_for_its_records(timed_table, tmp_path):
+    suite = TIMED.replace('preferred = "mine", ', "").replace('"ring"', '"mine"')
+    (tmp_path / "timed.toml").write_text(suite)
+    first = timed_table("run", "ring")
+    (tmp_path / "results/timed" / COSTS_FILE).unlink()
+    timed_table("report", "complete")
+    assert timed_table("report", "ring") == first
