@@ -70,7 +70,7 @@ def test_the_overview_names_the_paper_of_the_built_in_suites(tmp_path):
 @pytest.mark.usefixtures("undrawn")
 def test_in_a_new_clone_the_overview_leads_to_the_leaderboard_and_the_benchmarks(bench, tmp_path):
     places = [
-        next(RESULTS.glob(f"{name}/*/benchmark.json")).parent for name in ("kernels", "rounds")
+        min(RESULTS.glob(f"{name}/*/benchmark.json")).parent for name in ("kernels", "rounds")
     ]
     names = ["leaderboard", *(place.relative_to(RESULTS).as_posix() for place in places)]
     for name in names:
