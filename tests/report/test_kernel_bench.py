@@ -108,7 +108,7 @@ def test_the_results_of_an_interrupted_run_are_drawn(
 )
 def test_committed_tables_and_figures_follow_from_the_samples(path: Path) -> None:
     benchmark = {"kernels": kernels, "rounds": rounds}[path.parts[-3]]
-    _, files, machine = benchmarks.report(benchmark, sorted(path.parent.glob("*.json")))
+    _, files, machine = benchmarks.report(benchmark, sorted(path.parent.glob("[!.]*.json")))
     assert machine == path.parent.name.replace("-avx2", "")  # two processors have one name
     pinned = "matplotlib==" + version("matplotlib") in (ROOT / "constraints.txt").read_text()
     for name, content in files.items():
