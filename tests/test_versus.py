@@ -284,11 +284,13 @@ def test_the_table_after_1000_seconds_follows_from_the_raw_records(graph):
                 PAGE, f"{accuracy.mean():.1f} ± {accuracy.std(ddof=1):.1f}", f"{rounds:,}"
             )
     best = [final_accuracies(max(each, key=lambda one: one[0])[1]) for each in (own, rivals)]
-    assert has_row(PAGE, "difference", paired_lead(*best))
+    more = final_accuracies(on_cifar10(graph, "teleportation", 64, "budget"))
+    for each in (best[0], more):
+        assert has_row(PAGE, "vs. best D-SGD", paired_lead(each, best[1]))
     sampled = final_accuracies(on_cifar10("complete", "sampled_allreduce", 16, "budget"))
     assert sampled.mean() > best[0].mean()
     if graph == "exponential":
-        assert_quoted(FINDINGS, f"{-np.subtract(*best).mean():.1f} points")
+        assert_quoted(FINDINGS, *(f"{(best[1] - k).mean():.1f} points" for k in (best[0], more)))
 
 
 def test_the_page_has_the_gain_of_teleportation_from_gossiping_its_momentum():
