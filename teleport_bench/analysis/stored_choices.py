@@ -12,14 +12,14 @@ import contextlib
 import dataclasses
 import functools
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from teleport_bench.legacy.dependence import later_rules
-from teleport_bench.record import Record, Records
+from teleport_bench.record import Records
 from teleport_bench.search.choice import Tuned
 from teleport_bench.search.races import Score, Trial
-from teleport_bench.spec.run import RunSpec, id_of
+from teleport_bench.spec.run import RunSpec, canonical, id_of
 from teleport_bench.suite.keys import OF_RUNS, depends_on_network
 from teleport_bench.suite.plan import PlannedRun, first_of_searches
 from teleport_bench.suite.suite import Suite
@@ -42,21 +42,31 @@ class RecordedRun(PlannedRun):
     Its `trial` is empty, since only those of the finalists are stored.
     """
 
-    _records: Mapping[str, Record]
+    _spec_of: Callable[[str], RunSpec]
 
     @classmethod
-    def like(cls, run: PlannedRun, run_id: str, records: Mapping[str, Record]) -> RecordedRun:
+    def like(cls, run: PlannedRun, run_id: str, spec_of: Callable[[str], RunSpec]) -> RecordedRun:
         """Return the run with an id, in the configuration of another run."""
         recorded = cls.__new__(cls)
         shared = (field.name for field in dataclasses.fields(run) if field.name != "spec")
         vars(recorded).update({name: getattr(run, name) for name in shared})
-        vars(recorded).update(id=run_id, trial=Trial(), _records=records)
+        vars(recorded).update(id=run_id, trial=Trial(), _spec_of=spec_of)
         return recorded
 
     @functools.cached_property
     def spec(self) -> RunSpec:
         """The settings of the run."""
-        return RunSpec.model_validate(self._records[self.id].spec)
+        return self._spec_of(self.id)
+
+
+def _read_spec(records: Records, validated: dict[str, RunSpec], run_id: str) -> RunSpec:
+    """Return the settings of a record. Runs that differ in rate and seed are validated once."""
+    settings = records[run_id].spec
+    own = {key: settings[key] for key in ("lr", "seed")}
+    shared = canonical(settings | dict.fromkeys(own))
+    if shared not in validated:
+        validated[shared] = RunSpec.model_validate(settings)
+    return validated[shared].varied(**own)
 
 
 def _by_key(suite: Suite) -> dict[str, PlannedRun]:
@@ -104,9 +114,10 @@ def from_stored(suite: Suite, records: Records) -> tuple[Stages, dict[str, Tuned
         if checksum != _checksum(suite, entries, all_ids, records) or ids.keys() - first_runs:
             return None
         first_runs = {key: run for key, run in first_runs.items() if key in entries}
+        spec_of = functools.partial(_read_spec, records, {})
         stages: Stages = [
             [
-                RecordedRun.like(run, run_id, records)
+                RecordedRun.like(run, run_id, spec_of)
                 for run, of_run in zip(first_runs.values(), of_stage, strict=True)
                 for run_id in of_run
             ]

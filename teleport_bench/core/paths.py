@@ -33,7 +33,7 @@ def without_home(text: str) -> str:
     """
     if "/" not in text and "\\" not in text:
         return text
-    own = _spellings(Path.home())
+    own = _spellings(_home())
 
     def replacement(match: re.Match[str]) -> str:
         return "~" if match[0] in own or not os.path.isdir(match[0]) else match[0]  # noqa: PTH112
@@ -44,7 +44,7 @@ def without_home(text: str) -> str:
 
 def may_have_home(content: bytes) -> bool:
     """Tell quickly whether `without_home` may change some JSON."""
-    starts = ("/home/", "/Users/", "Users\\", *_spellings(Path.home()))
+    starts = ("/home/", "/Users/", "Users\\", *_spellings(_home()))
     return any(start.encode(errors="replace") in content for start in starts)
 
 
@@ -71,9 +71,13 @@ def _map_strings(function: Callable[[str], str], value: Any) -> Any:
     return [_map_strings(function, item) for item in value] if type(value) is list else value
 
 
+def _home() -> str:
+    return os.path.expanduser("~")  # noqa: PTH111 - a Path takes longer than searching a record
+
+
 @functools.cache
-def _spellings(home: Path) -> list[str]:
+def _spellings(home: str) -> list[str]:
     """Return how paths, JSON and error messages may write a home folder, the longest first."""
-    folders = [folder for folder in (home, home.resolve()) if folder.name]
+    folders = [folder for folder in (Path(home), Path(home).resolve()) if folder.name]
     texts = {text for f in folders for text in (str(f), f.as_posix(), repr(str(f))[1:-1])}
     return sorted(texts, key=len, reverse=True)

@@ -108,7 +108,7 @@ def merge_current(
     other = Store(folder).read()
     superseded: set[str] = set()
     skipped: set[str] = set()
-    if any(key in records and records[key].made != other[key].made for key in other):
+    if any(records[key].made != other[key].made for key in records.differing(other)):
         other.accepted |= records.accepted
         for each in (records, other):
             note_changed_files(suite, each, folder)

@@ -149,10 +149,11 @@ def run_suite(
                 f"{store.checkpoints} keeps {counted(len(unused), 'checkpoint')} from which no "
                 "run has finished: remove that folder unless you want to resume"
             )
-    stored = store.pack()
-    if stored.changed_data or rerun:  # those runs may have been repeated, and others have not
-        note_changed_data(suite, stored)
-        store.keep_changes(stored)
+    if sweep.has_executed:
+        stored = store.pack()
+        if stored.changed_data or rerun:  # those runs may have been repeated, and others have not
+            note_changed_data(suite, stored)
+            store.keep_changes(stored)
     runs = trials if tuning_only else [*trials, *tuned_runs(suite, sweep.records)]
     return sweep.records.of(run.id for run in runs)
 
@@ -334,6 +335,8 @@ class _Sweep:
     """Whether runs start at round 0 even if they have a checkpoint."""
     spared: set[str] = field(default_factory=set)
     """The ids of outdated records in the folder, which are set aside once their runs are needed."""
+    has_executed: bool = False
+    """Whether any fleet was executed."""
 
     def stages(self, extra: Suite | None = None) -> Iterator[tuple[list[PlannedRun], int]]:
         """Yield the runs of each stage of tuning, and the number of later stages.
@@ -407,6 +410,7 @@ class _Sweep:
             self.store.discard_checkpoints(run_ids)
         if run_ids and (target := set_models_aside(self.store, run_ids)):
             self.meter.warn(f"the earlier models of the repeated runs are set aside in {target}")
+        self.has_executed |= bool(units)
         self.executor.map(units, self.store.folder, self._load_records)
 
     def _load_records(self, unit: Unit, statuses: Mapping[str, Status]) -> None:

@@ -458,9 +458,8 @@ def check_mergeable(store: Store, records: Records, folder: Path, other: Records
     # agree.
     conflicts = [
         key
-        for key in (set(records) & set(other)) - records.failed - other.failed
-        if other[key] != records[key]
-        and digest_of(other[key].result()) != digest_of(records[key].result())
+        for key in ({*records.differing(other)} & {*records}) - records.failed - other.failed
+        if digest_of(other[key].result()) != digest_of(records[key].result())
     ]
     if conflicts:
         raise UserError(
@@ -476,7 +475,8 @@ def merge(store: Store, records: Records, folder: Path, other: Records) -> int:
     repaired_ids = records.failed - other.failed
     new = other.of({*other} - ({*records} - repaired_ids))
     records.take(new)
-    store.write(records)
+    if new:
+        store.write(records)
     store.keep_changes(records)
     suite_file = store.report / SUITE_FILE
     if not suite_file.is_file():

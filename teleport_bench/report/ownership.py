@@ -79,8 +79,9 @@ def refuse_foreign(folder: Path, report: Report, names: Iterable[str]) -> None:
             raise _other_report_error(folder, owner, report)
         elif owner != stored and not _is_unchanged(folder / name, listed[name]):
             edited.append(name)
-    if unlisted and stored == report:
-        unlisted = sorted(set(unlisted) - stored_names(folder, report))
+    own = stored_names(folder, report) if stored == report else iter(())
+    while unlisted and (name := next(own, "")):  # the later ones require planning a whole suite
+        unlisted = [other for other in unlisted if other != name]
     if unlisted:
         them = "it" if len(unlisted) == 1 else "them"
         raise UserError(

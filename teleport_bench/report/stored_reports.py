@@ -65,19 +65,19 @@ def stored_report(folder: Path) -> Report | None:
     return None
 
 
-def stored_names(folder: Path, report: Report) -> set[str]:
-    """Return the names of the report that follows from what `stored_report` has found."""
+def stored_names(folder: Path, report: Report) -> Iterator[str]:
+    """Yield the names of the report that `stored_report` has found, first those known at once."""
     if report is Report.SUITE:
-        # whoever opens the suite shows its warnings
-        with contextlib.suppress(UserError, *UNREADABLE), warnings.catch_warnings(action="ignore"):
-            return {*files_of_results(from_json((folder / SUITE_FILE).read_text("utf-8")))}
-        return {*OF_EVERY_SUITE}
-    if report is Report.LEADERBOARD:
-        return {*files_of_leaderboard(_tasks_of_leaderboard(folder))}
-    if report is Report.RANKING:
+        yield from OF_EVERY_SUITE
+        yield from _names_of_suite(folder)
+    elif report is Report.LEADERBOARD:
+        yield from files_of_leaderboard(_tasks_of_leaderboard(folder))
+    elif report is Report.RANKING:
         methods = [path.name for path in folder.glob("methods/*")]
-        return {*files_of_ranking(_tasks_of_ranking(folder), methods)}
-    return {*OF_EVERY_BENCHMARK, *_names_of_benchmark(folder)}
+        yield from files_of_ranking(_tasks_of_ranking(folder), methods)
+    else:
+        yield from OF_EVERY_BENCHMARK
+        yield from _names_of_benchmark(folder)
 
 
 def ranked_suites(folder: Path) -> Iterator[Path]:
@@ -96,6 +96,13 @@ def _has_suite(folder: Path) -> bool:
     # Records vouch for a damaged suite.json, also those of the folder above a variant.
     store = Store(folder)
     return (store.folder == folder or path.is_file()) and len(store.read()) > 0
+
+
+def _names_of_suite(folder: Path) -> set[str]:
+    # whoever opens the suite shows its warnings
+    with contextlib.suppress(UserError, *UNREADABLE), warnings.catch_warnings(action="ignore"):
+        return {*files_of_results(from_json((folder / SUITE_FILE).read_text("utf-8")))}
+    return set()
 
 
 def _samples_by_benchmark(folder: Path) -> dict[ModuleType, list[Path]]:
