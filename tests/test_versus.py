@@ -266,31 +266,39 @@ def test_the_leads_after_equal_time_follow_from_the_raw_records(graph):
     assert_quoted(FINDINGS, f"{abs((own - rival).mean()):.1f} points")
 
 
-@pytest.mark.parametrize("graph", ["one_peer_ring", "exponential", "base"])
-def test_the_table_after_1000_seconds_follows_from_the_raw_records(graph):
-    forms = ["budget", "budget, gossiped momentum"]
-    own = [tuned("cifar10", graph, 256, "teleportation", 16, form) for form in forms]
-    of_dsgd = forms if graph == "exponential" else ["usual"]
-    rivals = [tuned("cifar10", graph, 256, "dsgd", 256, form) for form in of_dsgd]
-    for k, results in ((16, own), (256, rivals)):
-        for vectors, (_, runs) in enumerate(results, 1):
-            messages = vectors * (k.bit_length() - 1 if graph == "exponential" else 1) + 2 * (
-                k == 16
-            )
-            (rounds,) = set(runs["spec.rounds"])
-            assert rounds == 10_000 // (1 + messages)  # a gradient and a message take 0.1 s each
-            accuracy = final_accuracies(runs)
-            assert has_row(
-                PAGE, f"{accuracy.mean():.1f} ± {accuracy.std(ddof=1):.1f}", f"{rounds:,}"
-            )
-    best = [final_accuracies(max(each, key=lambda one: one[0])[1]) for each in (own, rivals)]
-    more = final_accuracies(on_cifar10(graph, "teleportation", 64, "budget"))
-    for each in (best[0], more):
-        assert has_row(PAGE, "vs. best D-SGD", paired_lead(each, best[1]))
+def best_after_1000_seconds(graph, algorithm, k, forms):
+    """Check the page's row of each form, and return the accuracies of the best-tuned one."""
+    results = [tuned("cifar10", graph, 256, algorithm, k, form) for form in forms]
+    for vectors, (_, runs) in enumerate(results, 1):
+        neighbours = k.bit_length() - 1 if graph == "exponential" else 1
+        messages = vectors * neighbours + 2 * (algorithm == "teleportation")
+        (rounds,) = set(runs["spec.rounds"])
+        assert rounds == 10_000 // (1 + messages)  # a gradient and a message take 0.1 s each
+        accuracy = final_accuracies(runs)
+        assert has_row(PAGE, f"{accuracy.mean():.1f} ± {accuracy.std(ddof=1):.1f}", f"{rounds:,}")
+    return final_accuracies(max(results, key=lambda one: one[0])[1])
+
+
+BUDGETS = ["budget", "budget, gossiped momentum"]
+
+
+@pytest.mark.parametrize(
+    ("graph", "of_dsgd", "ks"),
+    [
+        ("one_peer_ring", ["usual"], [16, 64]),
+        ("base", ["usual", BUDGETS[1]], [16, 64]),
+        ("exponential", BUDGETS, [16, 64, 256]),
+    ],
+)
+def test_the_table_after_1000_seconds_follows_from_the_raw_records(graph, of_dsgd, ks):
+    rival = best_after_1000_seconds(graph, "dsgd", 256, of_dsgd)
+    own = {k: best_after_1000_seconds(graph, "teleportation", k, BUDGETS) for k in ks}
+    for k in ks:
+        assert has_row(PAGE, f"(k={k}) vs. best D-SGD", paired_lead(own[k], rival))
     sampled = final_accuracies(on_cifar10("complete", "sampled_allreduce", 16, "budget"))
-    assert sampled.mean() > best[0].mean()
-    if graph == "exponential":
-        assert_quoted(FINDINGS, *(f"{(best[1] - k).mean():.1f} points" for k in (best[0], more)))
+    assert sampled.mean() > own[16].mean()
+    if graph != "one_peer_ring":
+        assert_quoted(FINDINGS, *(f"{(rival - own[k]).mean():.1f} points" for k in (16, 64)))
 
 
 def test_the_page_has_the_gain_of_teleportation_from_gossiping_its_momentum():
