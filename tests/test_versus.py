@@ -220,12 +220,21 @@ def test_the_leads_over_the_best_dsgd_follow_from_the_raw_records(k):
 @pytest.mark.parametrize(
     "method",
     [
-        *((graph, "dsgd", 256) for graph in ("one_peer_ring", "exponential", "base")),
-        *((graph, "dsgd", 256, "gossiped momentum") for graph in ("exponential", "base")),
-        *((graph, "teleportation", 16) for graph in ("one_peer_ring", "exponential", "base")),
-        *((graph, "teleportation", 16, "gossiped momentum") for graph in ("exponential", "base")),
-        *((graph, "teleportation", 16, "budget") for graph in ("one_peer_ring", "base")),
+        ("one_peer_ring", "dsgd", 256),
+        ("one_peer_ring", "teleportation", 16),
+        ("one_peer_ring", "teleportation", 16, "budget, gossiped momentum"),
+        *(
+            (graph, *method)
+            for graph in ("exponential", "base")
+            for method in (
+                ("dsgd", 256, "gossiped momentum"),
+                ("dsgd", 256, "budget, gossiped momentum"),
+                ("teleportation", 16, "gossiped momentum"),
+                ("teleportation", 16, "budget"),
+            )
+        ),
         ("complete", "sampled_allreduce", 16),
+        ("complete", "sampled_allreduce", 16, "budget"),
         ("complete", "allreduce", 256),
     ],
 )
@@ -242,28 +251,22 @@ def test_the_readme_s_table_follows_from_the_raw_records(method):
         messages = k.bit_length() - 1 if graph == "exponential" else 1
         sent *= 1 - messages / 256 / (messages + 2 * 255 / 256)
     cell = f"{accuracy.mean():.1f} ± {accuracy.std(ddof=1):.1f}"
-    time = []
+    row = README, cell, f"{gradients:,.0f}", f"{sent / 1e9:,.0f}"
+    assert has_row(*row)
     if graph != "complete":
         # A round is a gradient and a node's messages, 0.1 s each. A teleport sends two more.
         messages = k.bit_length() - 1 if graph == "exponential" else 1
-        messages *= 2 if form == ["gossiped momentum"] else 1
+        messages *= 2 if "gossiped momentum" in "".join(form) else 1
         messages += 2 * (algorithm == "teleportation")
-        time = [f"{runs['spec.rounds'].mean() * 0.1 * (1 + messages):,.0f}"]
-    assert has_row(README, cell, f"{gradients:,.0f}", f"{sent / 1e9:,.0f}", *time)
+        seconds = runs["spec.rounds"].mean() * 0.1 * (1 + messages)
+        # 999.6 s are shown as 999 if a few messages are free.
+        assert has_row(*row, f"{seconds:,.0f}") or has_row(*row, f"{int(seconds):,}")
 
 
 @pytest.mark.parametrize("graph", ["one_peer_ring", "exponential", "base"])
 def test_the_readme_s_leads_after_equal_rounds_are_those_of_the_best_forms(graph):
     both = best_form("cifar10", graph, 256, "teleportation", 16), best_dsgd("cifar10", graph, 256)
     assert has_row(README, paired_lead(*map(final_accuracies, both)))
-
-
-@pytest.mark.parametrize("graph", ["one_peer_ring", "base"])
-def test_the_leads_after_equal_time_follow_from_the_raw_records(graph):
-    both = on_cifar10(graph, "teleportation", 16, "budget"), on_cifar10(graph, "dsgd", 256)
-    own, rival = map(final_accuracies, both)
-    assert has_row(README, paired_lead(own, rival))
-    assert_quoted(FINDINGS, f"{abs((own - rival).mean()):.1f} points")
 
 
 def best_after_1000_seconds(graph, algorithm, k, forms):
@@ -295,10 +298,12 @@ def test_the_table_after_1000_seconds_follows_from_the_raw_records(graph, of_dsg
     own = {k: best_after_1000_seconds(graph, "teleportation", k, BUDGETS) for k in ks}
     for k in ks:
         assert has_row(PAGE, f"(k={k}) vs. best D-SGD", paired_lead(own[k], rival))
+    assert has_row(README, paired_lead(own[16], rival))
+    assert_quoted(FINDINGS, f"{abs((own[16] - rival).mean()):.1f} points")
     sampled = final_accuracies(on_cifar10("complete", "sampled_allreduce", 16, "budget"))
     assert sampled.mean() > own[16].mean()
     if graph != "one_peer_ring":
-        assert_quoted(FINDINGS, *(f"{(rival - own[k]).mean():.1f} points" for k in (16, 64)))
+        assert_quoted(FINDINGS, f"{(rival - own[64]).mean():.1f} points")
 
 
 def test_the_page_has_the_gain_of_teleportation_from_gossiping_its_momentum():

@@ -56,6 +56,8 @@ class Side:
     """Its values of what its method sweeps, such as "ring" and "n = 8", by the settings' keys."""
     costs: Sequence[Stat] = ()
     """What it has paid, if the table shows that."""
+    limit: str = "rounds"
+    """What its budget is given in, such as "time"."""
     may_lead: bool = True
     """False for a variant of a method, such as one k, that only meets the best of its siblings."""
     still_rises: bool = False
@@ -202,9 +204,9 @@ def verdict(
         metric: The label of the metric, if the lines must name it.
 
     Returns:
-        For each pair of methods, a heading such as `A against B:`, and an indented line for each
-        value of one setting. If a pair covers only a part of the table, its heading says which.
-        A last line says if tuning had too few seeds. Empty if there are no comparisons.
+        For each pair of methods and kind of budget, a heading such as `A against B:`, and an
+        indented line for each value of one setting. If these cover only a part of the table, the
+        heading says which. A last line says if tuning had too few seeds. Empty without comparisons.
     """
     has_one_seed = all(len(stat.by_seed) == 1 for m in matches for stat in (m.own, m.other))
     suffix = (f", in {metric}" if metric else "") + (", with one seed" if has_one_seed else "")
@@ -227,10 +229,14 @@ def verdict(
             lines += _paragraph(f"{leader} against the other methods{suffix}", groups)
             continue
         for (method, baseline), of_pair in by_pair.items():
-            key, groups = _by_one_setting(of_pair)
-            own, other = (_faults_of(of_pair, side) for side in (0, 1))
-            heading = f"{method}{own} against {baseline}{other}{coverage.of(of_pair, key)}{suffix}"
-            lines += _paragraph(heading, groups)
+            # Equal rounds and equal time are different questions, so their cases are not added up.
+            by_limit = grouped(of_pair, lambda match: match.sides[0].limit)
+            for limit, cases in by_limit.items():
+                key, groups = _by_one_setting(cases)
+                own, other = (_faults_of(cases, side) for side in (0, 1))
+                heading = f"{method}{own} against {baseline}{other}"
+                heading += f", with a budget of {limit}" if len(by_limit) > 1 else ""
+                lines += _paragraph(heading + coverage.of(cases, key) + suffix, groups)
     too_few = max((side.too_few_seeds for match in matches for side in match.sides), default=0)
     if too_few:
         lines.append(f"This rests on {describe_seeds(too_few)}: others may give another verdict.")

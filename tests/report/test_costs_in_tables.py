@@ -307,3 +307,44 @@ def test_an_exact_label_wins_over_a_pattern(tuned):
 def test_a_pattern_needs_other_tuned_methods_as_baselines(make_record, difference, message):
     with pytest.raises(tb.UserError, match=message):
         results_of(make_record, [A, *BASELINES], {"difference": difference})
+
+
+def test_a_table_of_only_the_best_forms_keeps_its_verdict_and_other_methods(tuned):
+    methods = [A, *BASELINES, A | {"label": "C", "active": 3}]
+    whole, short = (
+        tuned(methods, BEST | layout, heavy_wins_on_the_ring, heavy_is_worse, GRAPHS)
+        for layout in ({}, {"only_best": True})
+    )
+    labels = [row[1] for row in short.format_cells()]
+    assert labels == ["A", "B, heavy *", "ratio", "C", "A", "B *", "ratio", "C"]
+    assert all(row in whole.rows for row in short.rows)
+    assert short.headline == whole.headline
+
+
+def test_a_pivot_of_only_the_best_forms_keeps_each_that_is_chosen_somewhere(tuned):
+    layout = BEST | {"pivot": "topology", "only_best": True}
+    table = tuned([A, *BASELINES], layout, heavy_wins_on_the_ring, heavy_is_worse, GRAPHS)
+    assert [row[0] for row in table.rows] == ["A", "B", "B, heavy", "ratio"]
+
+
+def test_a_form_that_tuning_has_not_chosen_may_be_renamed(tuned):
+    layout = BEST | {"only_best": True, "rename": {"B": "plain", "B, heavy": "heavy"}}
+    table = tuned([A, *BASELINES], layout, heavy_wins_on_the_ring, heavy_is_worse)
+    assert [row[0] for row in table.format_cells()] == ["A", "heavy *", "ratio"]
+
+
+def test_only_best_needs_a_difference(tuned):
+    with pytest.raises(tb.UserError, match="only_best needs a difference"):
+        tuned([A, B], {"only_best": True}, heavy_wins_on_the_ring, heavy_is_worse)
+
+
+def test_a_verdict_does_not_add_up_equal_rounds_and_equal_gradients(tuned):
+    def reported(spec):
+        return {(2, 8): 4.0, (4, 8): 1.0, (2, 12): 1.0, (4, 6): 4.0}[spec.n_active, spec.rounds]
+
+    grid = {"rounds": [8, "24 gradients"]}
+    table = tuned([A, B], {"difference": ["A", "B"]}, heavy_wins_on_the_ring, reported, grid)
+    assert table.headline.splitlines() == [
+        "A against B, with a budget of rounds, for T = 8 only: behind by a factor of 4.0",
+        "A against B, with a budget of gradients, for 24 gradients only: ahead by a factor of 4.0",
+    ]

@@ -12,7 +12,7 @@ from teleport_bench.report.few_seeds import too_few_tuning_seeds
 from teleport_bench.report.items.best_baselines import against_the_best, name_of, of_the_best
 from teleport_bench.report.items.cells import Configuration
 from teleport_bench.report.layout import Titles, unnamed_axes
-from teleport_bench.report.results import ReportedRun, Results, grouped
+from teleport_bench.report.results import ReportedRun, Results, grouped, name_units
 from teleport_bench.report.statistics import Result
 from teleport_bench.report.table import Stat, in_prose
 from teleport_bench.report.verdict import Match, Side, verdict
@@ -69,6 +69,7 @@ class Meetings:
                 result,
                 settings,
                 costs,
+                limit=name_units(cell.budget_units("rounds")) or "rounds",
                 may_lead=cell.label not in lesser_variants,
                 still_rises=any(choice.still_rises for choice in tuned),
                 too_few_seeds=too_few_tuning_seeds(of_cell),
@@ -191,9 +192,14 @@ class TableComparisons:
         return [pair for pair in self._spec.pairs if not any(asked[pair] for asked in by_metric)]
 
     @property
+    def differences(self) -> list[Comparison]:
+        """The comparisons of all pairs in `difference`, in all metrics."""
+        return [c for asked in self.asked.values() for of_pair in asked.values() for c in of_pair]
+
+    @property
     def shown(self) -> list[Comparison]:
         """The comparisons between two methods that a difference, bold type or the verdict shows."""
-        shown = [c for asked in self.asked.values() for of_pair in asked.values() for c in of_pair]
+        shown = self.differences
         if len(self._labels) > 1 and (self._spec.best or not self._spec.difference):
             shown += [each for name in self.listed for each in self._unasked(name)]
         return [*{(c.method.configuration, c.baseline.configuration): c for c in shown}.values()]

@@ -91,6 +91,8 @@ def build_pivot(view: Results, spec: TableSpec, compared: TableComparisons) -> T
     columns = [_Column(name, at) for name in names for at in at_values if None not in at]
     rows = _rows_of(cells, [*_compare(cells, spec, compared, [*row_keys, *pivot])], spec)
     ordered = _order_rows(view, spec, cells, rows, compared, by_method_first=by_method_first)
+    hidden = _rows_not_compared(cells, compared) if spec.only_best else set()
+    ordered = [row for row in ordered if row not in hidden]
     best = find_best(cells, spec, compared, lambda place: (place.block, place.at))
     places = places_of(cells)
     chosen = {place for cell in compared.best_matches for place in places[cell.configuration]}
@@ -123,6 +125,7 @@ def build_pivot(view: Results, spec: TableSpec, compared: TableComparisons) -> T
         groups=[*[""] * len(stub), *(heading.group for heading in headings)],
         bold=frozenset(bold),
         marked=frozenset(marked),
+        left_out=frozenset(label for _, label in hidden),
         blocks=0 if by_method_first else len(row_keys),
         notes=[*_note_on_settings(view, spec, compared, [*row_keys, *own, *pivot])],
         warnings=[*_warn_of_unpaired(compared)],
@@ -249,6 +252,17 @@ def _order_rows(
         return (method, blocks[block]) if by_method_first else (blocks[block], method)
 
     return sorted((row for row in rows if row[0] in blocks), key=rank)
+
+
+def _rows_not_compared(
+    cells: Mapping[_Place, Configuration], compared: TableComparisons
+) -> set[tuple[Values, str]]:
+    """Return the rows of methods that `difference` matches, but that are in none of its pairs."""
+    places = places_of(cells)
+    sides = (cell for each in compared.differences for cell in (each.method, each.baseline))
+    used = {place[:2] for cell in sides for place in places[cell.configuration]}
+    named = compared.named_labels
+    return {place[:2] for place, cell in cells.items() if cell.method in named} - used
 
 
 def _note_on_settings(

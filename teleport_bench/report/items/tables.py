@@ -130,7 +130,7 @@ def _unknown_names(table: Table, spec: TableSpec) -> Iterator[tuple[str, str]]:
     labels = dict.fromkeys(str(row[table.keys.index("method")]) for row in table.rows)
     # Only the results tell whether there are rows of differences, or of ratios.
     labels |= dict.fromkeys(("difference", "ratio") if spec.difference else ())
-    valid = {"columns": table.keys, "rename": [*table.keys, *labels]}
+    valid = {"columns": table.keys, "rename": [*table.keys, *labels, *sorted(table.left_out)]}
     for key, names in (("columns", spec.columns), ("rename", spec.rename)):
         for name in names:
             if name not in valid[key]:

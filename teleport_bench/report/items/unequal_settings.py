@@ -62,7 +62,7 @@ def note_on_settings(
                 if not is_shown(run, key):
                     values[run.label].setdefault(key, {})[title] = None
 
-    users: dict[str, list[str]] = {}  # the methods, by equation
+    users: dict[str, dict[str, None]] = {}  # the methods, by equation
     for method, of_method in grouped(runs, lambda run: run.method).items():
         label, own = rename.get(method, method), values[method]
         parts = (
@@ -71,7 +71,7 @@ def note_on_settings(
         # An option that differs from one rival may be named with its component for another.
         keys = [key for key in own if not any(is_part(key, other) for other in own.keys() - {key})]
         for part in (*parts, *(_equation(key, [*own[key]]) for key in sorted(keys))):
-            users.setdefault(part, []).append(in_prose(label))
+            users.setdefault(part, {})[in_prose(label)] = None  # two methods may be renamed alike
     uses = [
         f"{listed(parts, len(parts))} for {listed(names, len(names))}"
         for names, parts in grouped(users, lambda part: tuple(users[part])).items()
