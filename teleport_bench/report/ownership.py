@@ -14,7 +14,7 @@ from teleport_bench.core.errors import UserError, first_few
 from teleport_bench.core.files import remove, write_atomically
 from teleport_bench.record.store import refuse_link, writing
 from teleport_bench.report.file_names import parts_in
-from teleport_bench.report.stored_reports import UNREADABLE, Report, stored_names, stored_report
+from teleport_bench.report.stored_reports import UNREADABLE, Report, other_names, stored_report
 
 LIST_FILE = ".written.json"
 LOCK_FILE = ".written.lock"
@@ -79,9 +79,8 @@ def refuse_foreign(folder: Path, report: Report, names: Iterable[str]) -> None:
             raise _other_report_error(folder, owner, report)
         elif owner != stored and not _is_unchanged(folder / name, listed[name]):
             edited.append(name)
-    own = stored_names(folder, report) if stored == report else iter(())
-    while unlisted and (name := next(own, "")):  # the later ones require planning a whole suite
-        unlisted = [other for other in unlisted if other != name]
+    if unlisted and stored == report:
+        unlisted = other_names(folder, report, unlisted)
     if unlisted:
         them = "it" if len(unlisted) == 1 else "them"
         raise UserError(

@@ -6,7 +6,7 @@ import enum
 import json
 import os
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from types import ModuleType
 
@@ -65,8 +65,18 @@ def stored_report(folder: Path) -> Report | None:
     return None
 
 
-def stored_names(folder: Path, report: Report) -> Iterator[str]:
-    """Yield the names of the report that `stored_report` has found, first those known at once."""
+def other_names(folder: Path, report: Report, names: Iterable[str]) -> list[str]:
+    """Return those of some names that the report which `stored_report` has found does not have."""
+    others = set(names)
+    for name in _stored_names(folder, report):
+        others.discard(name)
+        if not others:  # the later names may require planning a whole suite
+            break
+    return sorted(others)
+
+
+def _stored_names(folder: Path, report: Report) -> Iterator[str]:
+    """Yield the names of a stored report, first those that are known at once."""
     if report is Report.SUITE:
         yield from OF_EVERY_SUITE
         yield from _names_of_suite(folder)
