@@ -288,7 +288,7 @@ BUDGETS = ["budget", "budget, gossiped momentum"]
 @pytest.mark.parametrize(
     ("graph", "of_dsgd", "ks"),
     [
-        ("one_peer_ring", ["usual"], [16, 64]),
+        ("one_peer_ring", ["usual", BUDGETS[1]], [16, 64]),
         ("base", ["usual", BUDGETS[1]], [16, 64]),
         ("exponential", BUDGETS, [16, 64, 256]),
     ],
@@ -300,6 +300,11 @@ def test_the_table_after_1000_seconds_follows_from_the_raw_records(graph, of_dsg
         assert has_row(PAGE, f"(k={k}) vs. best D-SGD", paired_lead(own[k], rival))
     assert has_row(README, paired_lead(own[16], rival))
     assert_quoted(FINDINGS, f"{abs((own[16] - rival).mean()):.1f} points")
+    if graph == "base":
+        usual = best_after_1000_seconds(graph, "teleportation", 256, ["budget"])
+        assert has_row(PAGE, "(k=256) vs. best D-SGD", paired_lead(usual, rival))
+    if graph == "exponential":
+        assert best_after_1000_seconds(graph, "qg_dsgdm", 256, ["budget"]).mean() < rival.mean()
     sampled = final_accuracies(on_cifar10("complete", "sampled_allreduce", 16, "budget"))
     assert sampled.mean() > own[16].mean()
     if graph != "one_peer_ring":
