@@ -282,27 +282,17 @@ def best_after_1000_seconds(graph, algorithm, k, forms):
     return final_accuracies(max(results, key=lambda one: one[0])[1])
 
 
-BUDGETS = ["budget", "budget, gossiped momentum"]
-
-
-@pytest.mark.parametrize(
-    ("graph", "of_dsgd", "ks"),
-    [
-        ("one_peer_ring", ["usual", BUDGETS[1]], [16, 64]),
-        ("base", ["usual", BUDGETS[1]], [16, 64]),
-        ("exponential", BUDGETS, [16, 64, 256]),
-    ],
-)
-def test_the_table_after_1000_seconds_follows_from_the_raw_records(graph, of_dsgd, ks):
+@pytest.mark.parametrize("graph", ["one_peer_ring", "exponential", "base"])
+def test_the_table_after_1000_seconds_follows_from_the_raw_records(graph):
+    forms = ["budget", "budget, gossiped momentum"]
+    # With one peer, the usual D-SGD makes all of its 5,000 rounds in this time.
+    of_dsgd = forms if graph == "exponential" else ["usual", forms[1]]
     rival = best_after_1000_seconds(graph, "dsgd", 256, of_dsgd)
-    own = {k: best_after_1000_seconds(graph, "teleportation", k, BUDGETS) for k in ks}
-    for k in ks:
-        assert has_row(PAGE, f"(k={k}) vs. best D-SGD", paired_lead(own[k], rival))
+    own = {k: best_after_1000_seconds(graph, "teleportation", k, forms) for k in (16, 64, 256)}
+    for k, accuracies in own.items():
+        assert has_row(PAGE, f"(k={k}) vs. best D-SGD", paired_lead(accuracies, rival))
     assert has_row(README, paired_lead(own[16], rival))
     assert_quoted(FINDINGS, f"{abs((own[16] - rival).mean()):.1f} points")
-    if graph == "base":
-        usual = best_after_1000_seconds(graph, "teleportation", 256, ["budget"])
-        assert has_row(PAGE, "(k=256) vs. best D-SGD", paired_lead(usual, rival))
     if graph == "exponential":
         assert best_after_1000_seconds(graph, "qg_dsgdm", 256, ["budget"]).mean() < rival.mean()
     sampled = final_accuracies(on_cifar10("complete", "sampled_allreduce", 16, "budget"))
