@@ -236,6 +236,7 @@ def test_the_leads_over_the_best_dsgd_follow_from_the_raw_records(k):
         ("complete", "sampled_allreduce", 16),
         ("complete", "sampled_allreduce", 16, "budget"),
         ("complete", "allreduce", 256),
+        ("complete", "allreduce", 256, "budget"),
     ],
 )
 def test_the_readme_s_table_follows_from_the_raw_records(method):
@@ -297,6 +298,8 @@ def test_the_table_after_1000_seconds_follows_from_the_raw_records(graph):
         assert best_after_1000_seconds(graph, "qg_dsgdm", 256, ["budget"]).mean() < rival.mean()
     sampled = final_accuracies(on_cifar10("complete", "sampled_allreduce", 16, "budget"))
     assert sampled.mean() > own[16].mean()
+    of_all = final_accuracies(on_cifar10("complete", "allreduce", 256, "budget"))
+    assert all(of_all.mean() > other.mean() for other in (rival, sampled, *own.values()))
     if graph != "one_peer_ring":
         assert_quoted(FINDINGS, f"{(rival - own[64]).mean():.1f} points")
 
