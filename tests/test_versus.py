@@ -221,6 +221,8 @@ def test_the_leads_over_the_best_dsgd_follow_from_the_raw_records(k):
     "method",
     [
         ("one_peer_ring", "dsgd", 256),
+        ("one_peer_ring", "qg_dsgdm", 256),
+        ("exponential", "qg_dsgdm", 256, "budget"),
         ("one_peer_ring", "teleportation", 16),
         ("one_peer_ring", "teleportation", 16, "budget, gossiped momentum"),
         *(
@@ -296,6 +298,12 @@ def test_the_table_after_1000_seconds_follows_from_the_raw_records(graph):
     assert_quoted(FINDINGS, f"{abs((own[16] - rival).mean()):.1f} points")
     if graph == "exponential":
         assert best_after_1000_seconds(graph, "qg_dsgdm", 256, ["budget"]).mean() < rival.mean()
+    if graph == "one_peer_ring":
+        quasi_global = best_after_1000_seconds(graph, "qg_dsgdm", 256, ["usual"])
+        assert all((quasi_global > other).all() for other in (rival, *own.values()))
+        equal_rounds = final_accuracies(on_cifar10(graph, "teleportation", 16))
+        assert_quoted(PAGE, *(paired_lead(quasi_global, each) for each in (own[16], equal_rounds)))
+        assert_quoted(FINDINGS, f"{(quasi_global - own[16]).mean():.1f} points")
     sampled = final_accuracies(on_cifar10("complete", "sampled_allreduce", 16, "budget"))
     assert sampled.mean() > own[16].mean()
     of_all = final_accuracies(on_cifar10("complete", "allreduce", 256, "budget"))
