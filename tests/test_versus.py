@@ -223,6 +223,7 @@ def test_the_leads_over_the_best_dsgd_follow_from_the_raw_records(k):
         ("one_peer_ring", "dsgd", 256),
         ("one_peer_ring", "qg_dsgdm", 256),
         ("exponential", "qg_dsgdm", 256, "budget"),
+        ("base", "qg_dsgdm", 256),
         ("one_peer_ring", "teleportation", 16),
         ("one_peer_ring", "teleportation", 16, "budget, gossiped momentum"),
         *(
@@ -296,10 +297,13 @@ def test_the_table_after_1000_seconds_follows_from_the_raw_records(graph):
         assert has_row(PAGE, f"(k={k}) vs. best D-SGD", paired_lead(accuracies, rival))
     assert has_row(README, paired_lead(own[16], rival))
     assert_quoted(FINDINGS, f"{abs((own[16] - rival).mean()):.1f} points")
+    quasi_global = best_after_1000_seconds(graph, "qg_dsgdm", 256, of_dsgd[:1])
+    assert (quasi_global > own[16]).all()
     if graph == "exponential":
-        assert best_after_1000_seconds(graph, "qg_dsgdm", 256, ["budget"]).mean() < rival.mean()
+        assert quasi_global.mean() < rival.mean()
+    if graph == "base":
+        assert_quoted(PAGE, paired_lead(quasi_global, rival))
     if graph == "one_peer_ring":
-        quasi_global = best_after_1000_seconds(graph, "qg_dsgdm", 256, ["usual"])
         assert all((quasi_global > other).all() for other in (rival, *own.values()))
         equal_rounds = final_accuracies(on_cifar10(graph, "teleportation", 16))
         assert_quoted(PAGE, *(paired_lead(quasi_global, each) for each in (own[16], equal_rounds)))
@@ -307,7 +311,8 @@ def test_the_table_after_1000_seconds_follows_from_the_raw_records(graph):
     sampled = final_accuracies(on_cifar10("complete", "sampled_allreduce", 16, "budget"))
     assert sampled.mean() > own[16].mean()
     of_all = final_accuracies(on_cifar10("complete", "allreduce", 256, "budget"))
-    assert all(of_all.mean() > other.mean() for other in (rival, sampled, *own.values()))
+    others = rival, quasi_global, sampled, *own.values()
+    assert all(of_all.mean() > other.mean() for other in others)
     if graph != "one_peer_ring":
         assert_quoted(FINDINGS, f"{(rival - own[64]).mean():.1f} points")
 
