@@ -317,6 +317,55 @@ def test_the_table_after_1000_seconds_follows_from_the_raw_records(graph):
         assert_quoted(FINDINGS, f"{(rival - own[64]).mean():.1f} points")
 
 
+CLOSEST = {
+    "base": {
+        "dsgd": ["usual", "gossiped momentum"],
+        "teleportation": ["usual", "gossiped momentum"],
+    },
+    "one_peer_ring": {
+        "dsgd": ["usual", "budget, gossiped momentum"],
+        "teleportation": ["budget", "budget, gossiped momentum"],
+    },
+}
+"""The forms of each side in the two closest cells, the usual one first."""
+
+
+def closest_runs(graph, algorithm):
+    """Return the raw records of versus/closest for one side, by whether it gossips its momentum."""
+    runs = raw_records("closest").sort_values(["spec.lr", "spec.seed"])
+    runs = runs[(runs["spec.topology.name"] == graph) & (runs["spec.algorithm.name"] == algorithm)]
+    return dict(iter(runs.groupby(runs["spec.algorithm.gossip_momentum"].notna())))
+
+
+@pytest.mark.parametrize("graph", CLOSEST)
+def test_the_leads_of_the_closest_cells_follow_from_the_raw_records(graph):
+    seeds = Suite.load("versus/closest").spec.tune.seeds
+    best = {}
+    for algorithm, forms in CLOSEST[graph].items():
+        k = 256 if algorithm == "dsgd" else 16
+        first = [tuned("cifar10", graph, 256, algorithm, k, form) for form in forms]
+        scores_of_first = np.array([score for score, _ in first])
+        takes_part = scores_of_first > scores_of_first.max() - 0.02
+        by_form = closest_runs(graph, algorithm)
+        assert [*by_form] == np.flatnonzero(takes_part).tolist()
+        results = []
+        for is_gossiped, runs in by_form.items():
+            trials = runs[runs["spec.seed"].isin(seeds)]
+            assert (trials.groupby("spec.lr").size() == len(seeds)).all()
+            curves = trials["curves.validation_accuracy_rows"]
+            final = curves.str[-1].astype(float).where(trials["status"] == "finished")
+            scores = final.groupby(trials["spec.lr"]).mean(skipna=False)
+            # The margin prefers a rate whose next higher one has finished.
+            rate = scores[scores.notna().shift(-1, fill_value=True)].idxmax()
+            assert scores.max() - scores[rate] < 0.01 * (scores.max() - curves.str[0].mean())
+            assert {rate} == set(first[is_gossiped][1]["spec.lr"])
+            reported = runs[(runs["spec.seed"] < 100) & (runs["spec.lr"] == rate)]
+            results.append((scores[rate], final_accuracies(reported)))
+        best[algorithm] = max(results, key=lambda one: one[0])[1]
+    section = (ROOT / PAGE).read_text("utf-8").partition("<!-- table closest/summary -->")[2]
+    assert paired_lead(best["teleportation"], best["dsgd"]) in section.partition("<!-- end -->")[0]
+
+
 def test_the_page_has_the_gain_of_teleportation_from_gossiping_its_momentum():
     def gain(graph):
         forms = ("gossiped momentum", "usual")

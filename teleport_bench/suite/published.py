@@ -17,7 +17,7 @@ SHIPPED = (
 ONLY_IN_REPOSITORY = (
     *("byzantine", "compression", "conditions", "demo", "directed", "scale/million"),
     *("beyond/language", "beyond/momentum"),
-    *("versus/ablations", "versus/images", "versus/quadratics"),
+    *("versus/ablations", "versus/closest", "versus/images", "versus/quadratics"),
     *("published/base_graph_consensus", "published/equitopo_consensus"),
     *("published/momentum_tracking_2023", "published/proxskip_2022", "published/relaysum_fig2"),
     *("published/spectral_gap_neighbours", "published/unequal_machines_2026"),
