@@ -124,28 +124,32 @@ def test_the_page_has_the_ranges_of_the_differences(name):
     assert f"| {' | '.join(span_of_factors(name, graph) for graph in GRAPHS)} |" in page
 
 
+def tuning_scores(trials):
+    """Return each rate's mean final validation accuracy, or NaN if one of its trials diverged."""
+    final = trials["curves.validation_accuracy_rows"].str[-1].astype(float)
+    final = final.where(trials["status"] == "finished")
+    return final.groupby(trials["spec.lr"]).mean(skipna=False).round(12)
+
+
 def best_learning_rate(trials):
-    """Return the rate with the best final validation accuracy, or the smaller of equal ones."""
-    finished = trials.query("status == 'finished'").sort_values("spec.lr")
-    scores = finished["curves.validation_accuracy_rows"].str[-1].astype(float)
-    return finished["spec.lr"][scores.round(12).idxmax()]
+    """Return the rate with the best score, or the smaller of equal ones."""
+    return tuning_scores(trials).idxmax()
 
 
 def rate_with_margin(trials):
     """Prefer the rates whose next higher one has finished, within 1 % of the best one's gain."""
-    curves = trials.set_index("spec.lr").sort_index()["curves.validation_accuracy_rows"]
-    has_finished = trials.set_index("spec.lr").sort_index()["status"] == "finished"
-    start, *_, end = curves[best_learning_rate(trials)]
-    is_safe = has_finished & has_finished.shift(-1, fill_value=True)
-    is_close = curves[is_safe].str[-1].astype(float) > end - 0.01 * (end - start)
-    safe = trials[trials["spec.lr"].isin(is_close.index[is_close])]
-    return best_learning_rate(safe if len(safe) else trials)
+    scores, best = tuning_scores(trials), best_learning_rate(trials)
+    start = trials[trials["spec.lr"] == best]["curves.validation_accuracy_rows"].str[0].mean()
+    is_safe = scores.notna().shift(-1, fill_value=True)
+    is_close = scores > scores[best] - 0.01 * (scores[best] - start)
+    safe = scores[is_safe & is_close]
+    return safe.idxmax() if len(safe) else best
 
 
 @functools.cache
-def trained_runs():
-    """Return the raw records of versus/trained, by data, graph, n, algorithm, k and form."""
-    runs = raw_records("trained").sort_values(["spec.lr", "spec.seed"])
+def runs_by_method(suite):
+    """Return the raw records of a suite, by data, graph, n, algorithm, k and form."""
+    runs = raw_records(suite).sort_values(["spec.lr", "spec.seed"])
     form = pd.Series("usual", runs.index).mask(runs["spec.momentum"] == 0, "no momentum")
     form = form.mask(runs["spec.algorithm.gossip_momentum"].notna(), "gossiped momentum")
     is_whole = runs["spec.rounds"] == runs["spec.problem.data.name"].map(ROUNDS)
@@ -154,21 +158,28 @@ def trained_runs():
     return runs.groupby([*(f"spec.{key}" for key in keys), form])
 
 
-def tuned(data, graph, n, algorithm, active, form="usual"):
-    """Tune a method again, and return its best trial's score and its five reported runs."""
-    runs = trained_runs().get_group((data, graph, n, algorithm, active, form))
-    trials, runs = runs[runs["spec.seed"] == 100], runs[runs["spec.seed"] < 100]
+def tuned_on(seeds, runs):
+    """Tune on some seeds of a method's runs, and return the winner's score and reported runs."""
+    trials = runs[runs["spec.seed"].isin(seeds)]
+    assert (trials.groupby("spec.lr").size() == len(seeds)).all()
     best = rate_with_margin(trials)
-    assert len(trials) >= 7
     assert trials["spec.lr"].min() < best < trials["spec.lr"].max()
-    runs = runs[runs["spec.lr"] == best]
-    assert runs["spec.seed"].tolist() == [*range(5)]
-    return trials[trials["spec.lr"] == best]["curves.validation_accuracy_rows"].item()[-1], runs
+    reported = runs[(runs["spec.seed"] < 100) & (runs["spec.lr"] == best)]
+    assert reported["spec.seed"].tolist() == [*range(5)]
+    return tuning_scores(trials)[best], reported
+
+
+def tuned(data, graph, n, algorithm, active, form="usual"):
+    """Tune a method of versus/trained again, which has at least seven trials on seed 100."""
+    runs = runs_by_method("trained").get_group((data, graph, n, algorithm, active, form))
+    assert (runs["spec.seed"] == 100).sum() >= 7
+    return tuned_on([100], runs)
 
 
 def best_form(*method):
     """Return the reported runs of the form with the best trial, given the arguments of `tuned`."""
-    forms = [key for key in trained_runs().groups if key[:-1] == method and "budget" not in key[-1]]
+    keys = runs_by_method("trained").groups
+    forms = [key for key in keys if key[:-1] == method and "budget" not in key[-1]]
     return max((tuned(*key) for key in forms), key=lambda each: each[0])[1]
 
 
@@ -273,8 +284,17 @@ def test_the_readme_s_leads_after_equal_rounds_are_those_of_the_best_forms(graph
     assert has_row(README, paired_lead(*map(final_accuracies, both)))
 
 
-def best_after_1000_seconds(graph, algorithm, k, forms):
+def forms_after_1000_seconds(graph, algorithm):
+    """List a method's forms at this budget: the usual one, then that with gossiped momentum."""
+    # With one peer, a method without teleports makes all of its 5,000 rounds in this time.
+    makes_all_rounds = graph != "exponential" and algorithm != "teleportation"
+    usual = "usual" if makes_all_rounds else "budget"
+    return [usual] if algorithm == "qg_dsgdm" else [usual, "budget, gossiped momentum"]
+
+
+def best_after_1000_seconds(graph, algorithm, k):
     """Check the page's row of each form, and return the accuracies of the best-tuned one."""
+    forms = forms_after_1000_seconds(graph, algorithm)
     results = [tuned("cifar10", graph, 256, algorithm, k, form) for form in forms]
     for vectors, (_, runs) in enumerate(results, 1):
         neighbours = k.bit_length() - 1 if graph == "exponential" else 1
@@ -288,16 +308,13 @@ def best_after_1000_seconds(graph, algorithm, k, forms):
 
 @pytest.mark.parametrize("graph", ["one_peer_ring", "exponential", "base"])
 def test_the_table_after_1000_seconds_follows_from_the_raw_records(graph):
-    forms = ["budget", "budget, gossiped momentum"]
-    # With one peer, the usual D-SGD makes all of its 5,000 rounds in this time.
-    of_dsgd = forms if graph == "exponential" else ["usual", forms[1]]
-    rival = best_after_1000_seconds(graph, "dsgd", 256, of_dsgd)
-    own = {k: best_after_1000_seconds(graph, "teleportation", k, forms) for k in (16, 64, 256)}
+    rival = best_after_1000_seconds(graph, "dsgd", 256)
+    own = {k: best_after_1000_seconds(graph, "teleportation", k) for k in (16, 64, 256)}
     for k, accuracies in own.items():
         assert has_row(PAGE, f"(k={k}) vs. best D-SGD", paired_lead(accuracies, rival))
     assert has_row(README, paired_lead(own[16], rival))
     assert_quoted(FINDINGS, f"{abs((own[16] - rival).mean()):.1f} points")
-    quasi_global = best_after_1000_seconds(graph, "qg_dsgdm", 256, of_dsgd[:1])
+    quasi_global = best_after_1000_seconds(graph, "qg_dsgdm", 256)
     assert (quasi_global > own[16]).all()
     if graph == "exponential":
         assert quasi_global.mean() < rival.mean()
@@ -317,53 +334,43 @@ def test_the_table_after_1000_seconds_follows_from_the_raw_records(graph):
         assert_quoted(FINDINGS, f"{(rival - own[64]).mean():.1f} points")
 
 
-CLOSEST = {
-    "base": {
-        "dsgd": ["usual", "gossiped momentum"],
-        "teleportation": ["usual", "gossiped momentum"],
-    },
-    "one_peer_ring": {
-        "dsgd": ["usual", "budget, gossiped momentum"],
-        "teleportation": ["budget", "budget, gossiped momentum"],
-    },
-}
-"""The forms of each side in the two closest cells, the usual one first."""
+CLOSEST = {"base": "5,000 rounds", "one_peer_ring": "1,000 seconds"}
+"""The budget of each graph's cell in versus/closest."""
 
 
 def closest_runs(graph, algorithm):
-    """Return the raw records of versus/closest for one side, by whether it gossips its momentum."""
-    runs = raw_records("closest").sort_values(["spec.lr", "spec.seed"])
-    runs = runs[(runs["spec.topology.name"] == graph) & (runs["spec.algorithm.name"] == algorithm)]
-    return dict(iter(runs.groupby(runs["spec.algorithm.gossip_momentum"].notna())))
+    """Return the raw records of the form that wins on two seeds, among those close on the first."""
+    method = "cifar10", graph, 256, algorithm, 256 if algorithm == "dsgd" else 16
+    forms = forms_after_1000_seconds(graph, algorithm)
+    if CLOSEST[graph] == "5,000 rounds":
+        forms = ["usual", "gossiped momentum"]
+    first = {form: tuned(*method, form)[0] for form in forms}
+    close = {form for form in forms if first[form] > max(first.values()) - 0.02}
+    by_form = {key[-1]: runs for key, runs in runs_by_method("closest") if key[:-1] == method}
+    assert set(by_form) == close
+    for form, runs in by_form.items():
+        assert set(tuned_on([100, 101], runs)[1]["spec.lr"]) == set(
+            tuned(*method, form)[1]["spec.lr"]
+        )
+    return max(by_form.values(), key=lambda runs: tuned_on([100, 101], runs)[0])
 
 
 @pytest.mark.parametrize("graph", CLOSEST)
 def test_the_leads_of_the_closest_cells_follow_from_the_raw_records(graph):
-    seeds = Suite.load("versus/closest").spec.tune.seeds
-    best = {}
-    for algorithm, forms in CLOSEST[graph].items():
-        k = 256 if algorithm == "dsgd" else 16
-        first = [tuned("cifar10", graph, 256, algorithm, k, form) for form in forms]
-        scores_of_first = np.array([score for score, _ in first])
-        takes_part = scores_of_first > scores_of_first.max() - 0.02
-        by_form = closest_runs(graph, algorithm)
-        assert [*by_form] == np.flatnonzero(takes_part).tolist()
-        results = []
-        for is_gossiped, runs in by_form.items():
-            trials = runs[runs["spec.seed"].isin(seeds)]
-            assert (trials.groupby("spec.lr").size() == len(seeds)).all()
-            curves = trials["curves.validation_accuracy_rows"]
-            final = curves.str[-1].astype(float).where(trials["status"] == "finished")
-            scores = final.groupby(trials["spec.lr"]).mean(skipna=False)
-            # The margin prefers a rate whose next higher one has finished.
-            rate = scores[scores.notna().shift(-1, fill_value=True)].idxmax()
-            assert scores.max() - scores[rate] < 0.01 * (scores.max() - curves.str[0].mean())
-            assert {rate} == set(first[is_gossiped][1]["spec.lr"])
-            reported = runs[(runs["spec.seed"] < 100) & (runs["spec.lr"] == rate)]
-            results.append((scores[rate], final_accuracies(reported)))
-        best[algorithm] = max(results, key=lambda one: one[0])[1]
+    sides = (closest_runs(graph, algorithm) for algorithm in ("teleportation", "dsgd"))
+    lead = paired_lead(*(final_accuracies(tuned_on([100, 101], runs)[1]) for runs in sides))
     section = (ROOT / PAGE).read_text("utf-8").partition("<!-- table closest/summary -->")[2]
-    assert paired_lead(best["teleportation"], best["dsgd"]) in section.partition("<!-- end -->")[0]
+    assert lead in section.partition("<!-- end -->")[0]
+
+
+@pytest.mark.parametrize("graph", CLOSEST)
+def test_the_page_has_the_leads_at_the_rate_that_the_second_seed_gives_dsgd(graph):
+    own = tuned_on([100, 101], closest_runs(graph, "teleportation"))[1]
+    runs = closest_runs(graph, "dsgd")
+    rate = rate_with_margin(runs[runs["spec.seed"] == 101])
+    assert rate == 2 * rate_with_margin(runs[runs["spec.seed"] == 100])
+    rival = runs[(runs["spec.seed"] < 100) & (runs["spec.lr"] == rate)]
+    assert_quoted(PAGE, paired_lead(final_accuracies(own), final_accuracies(rival)))
 
 
 def test_the_page_has_the_gain_of_teleportation_from_gossiping_its_momentum():
